@@ -42,7 +42,6 @@ CLIENT = (
     "kvwire/core/limits.py",
     "kvwire/core/memory_quota.py",
     "kvwire/core/metadata.py",
-    "kvwire/core/output.py",
     "kvwire/core/rate_limits.py",
     "kvwire/core/receive_buffer.py",
     "kvwire/core/scheduler.py",

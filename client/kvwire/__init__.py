@@ -1,11 +1,12 @@
-"""gRPC over HTTP/2 on asyncio, with grpc.aio's interfaces: `server`, `insecure_channel`, `secure_channel`.
+"""An implementation of gRPC over HTTP/2 on asyncio, with the interfaces of `grpc.aio`.
 
-A package of its own: it knows nothing of kvnode. Messages, metadata, deadlines, status codes and cancellation are as with
-grpcio; see docs/protocols/wire.md for what is not there.
+The entry points are `server`, `insecure_channel` and `secure_channel`. Messages, metadata, deadlines, status
+codes and cancellation behave as in grpcio. docs/protocols/wire.md lists the unsupported features. This
+package does not depend on kvnode.
 """
 
 from kvwire.client.blocking import BlockingChannel
-from kvwire.client.calls import StreamStreamCall
+from kvwire.client.call import StreamStreamCall
 from kvwire.client.channel import insecure_channel, secure_channel
 from kvwire.core.credentials import ServerCredentials, ssl_channel_credentials, ssl_server_credentials
 from kvwire.server.call import ServerCall

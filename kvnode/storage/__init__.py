@@ -1,1 +1,1 @@
-"""What a node remembers: the log, the ordered store, the tables over it, and snapshots."""
+"""The storage engine: the write-ahead log (WAL), the LMDB store, memtables and snapshot staging."""

@@ -1,4 +1,4 @@
-"""Divides the space of a data directory between the log, the store's rows and the reserve (ADR 22). Pure arithmetic."""
+"""Calculates how the space of a data directory is divided between WAL, store and reserve (ADR 22)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ if TYPE_CHECKING:
     from kvnode.config.settings import Storage
 
 LOG_SEGMENTS_MIN = 2
-"""The log can only be cut behind the active segment, so it needs room for the next one."""
+"""The active WAL segment cannot be deleted, so the WAL needs room for a second one."""
 SIZE_BYTES_MIN = 256 * 1024
-"""The smallest capacity that leaves a usable limit beside the pages of an empty store."""
+"""The smallest capacity that leaves usable space after the pages of an empty store."""
 _OWN_PREFIXES = ("log-", "snapshot-", STORE_NAME, BALLAST_NAME)
 
 
@@ -23,11 +23,11 @@ class Capacity(NamedTuple):
     size_bytes: int
     """The largest size that the store's file can reach."""
     reserve_bytes: int
-    """The part of it that is kept for deletes, flushes and snapshots."""
+    """The part of `size_bytes` that is reserved for deletes, flushes and snapshots."""
     bound: str
-    """The source of the size: a setting's name, or "the file system"."""
+    """The constraint that determines the size: a setting's name, or "the file system"."""
     directory_bytes: int
-    """The space that the log and the store may use together."""
+    """The space that the WAL and the store may use together."""
 
     @property
     def limit_bytes(self) -> int:
@@ -36,7 +36,7 @@ class Capacity(NamedTuple):
 
     @property
     def is_too_small(self) -> bool:
-        """Whether the log and the ballast leave so little that deleting keys cannot help."""
+        """True if the WAL and the ballast leave so little space that deleting keys cannot help."""
         return self.size_bytes < SIZE_BYTES_MIN and self.bound != "storage.store_size_bytes_max"
 
 
@@ -46,7 +46,10 @@ def directory_bytes_min(storage: Storage) -> int:
 
 
 def capacity_of(usage: DiskUsage, storage: Storage) -> Capacity:
-    """Return the capacity. It changes when other programs use the file system, but not when the node's own files grow."""
+    """Calculate the store's capacity.
+
+    It changes when other programs use the file system, but not when the node's own files grow.
+    """
     own_bytes = sum(size for name, size in usage.sizes.items() if name.startswith(_OWN_PREFIXES))
     available = {"the file system": usage.free_bytes + own_bytes}
     if usage.quota_bytes:

@@ -1,8 +1,8 @@
-"""What ends a stored value: the CRC-32C of its key, and that of key and value together.
+"""Per-row checksums for the store: a CRC-32C of the key, and one of key and value together.
 
-The key has one of its own because a wrong key harms more than its row: it misleads the search for its neighbours, which then
-seem not to exist. A search has ended at the right place if the keys on both of its sides are whole, and enclose what was
-sought.
+Both are appended to the stored value. The key has its own checksum because a corrupt key affects more than
+its row: it misdirects the B+tree search for neighboring keys, which then appear to be missing. A search has
+ended at the right position if the keys on both sides are intact and enclose the key that was sought.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ from kvnode.types import Shard
 
 SIZE_BYTES: Final = 8
 _RESIDUE: Final = 0x48674BC7
-"""The CRC of whatever ends with its own."""
+"""The CRC-32C of any byte string that ends with its own CRC."""
 _crc: Final[Callable[[bytes], int]] = google_crc32c.value
 
 
 def sealed(key: bytes, value: bytes) -> bytes:
-    """The value as it is stored; `key` begins with its shard."""
+    """Return `value` with both checksums appended. `key` includes the shard prefix."""
     value += _crc(key).to_bytes(4, "little")
     return value + _crc(key + value).to_bytes(4, "little")
 
 
 def is_intact(key: bytes, stored: bytes) -> bool:
-    """Whether the row is what was written."""
+    """Return True if the key and the stored value match their checksum."""
     return _crc(key + stored) == _RESIDUE
 
 
 def has_its_key(key: bytes, stored: bytes) -> bool:
-    """Whether its key is, at least."""
+    """Return True if the key matches its checksum, whether or not the value does."""
     return _crc(key + stored[-8:-4]) == _RESIDUE
 
 
 def shard_of(key: bytes, stored: bytes) -> Shard:
-    """Of a damaged row, also where a bit of that number has flipped."""
-    said = int.from_bytes(key[:2], "big")
+    """Return the shard of a corrupt row, correcting a single flipped bit in the shard prefix."""
+    shard = int.from_bytes(key[:2], "big")
     for bit in range(16):
-        if has_its_key((said ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
-            return said ^ 1 << bit
-    return said
+        if has_its_key((shard ^ 1 << bit).to_bytes(2, "big") + key[2:], stored):
+            return shard ^ 1 << bit
+    return shard

@@ -1,17 +1,17 @@
-"""The version of what a data directory holds: where it stands, and which ones this release reads and writes.
+"""Reads, checks and upgrades the on-disk format version of a data directory.
 
-Owns the number, for the whole directory: segments, records, the store's rows. It is the cluster's level (`kvnode.cluster_version`): a
-directory is raised to the next one before the cluster writes anything of it. It stands in the file `FORMAT`, and in the header
-of every segment, so that a segment tells its own. Never interprets anything else of the directory, and changes nothing in one
-whose version this release does not know.
+One version covers WAL segments, records and store rows. It equals the cluster version
+(`kvnode.cluster_version`), and a directory is upgraded before anything in the new format is written to it.
+The version is stored in the file `FORMAT` and in the header of every WAL segment. A directory with an
+unsupported version is never modified.
 
-In all releases `FORMAT` begins with the line `kvnode data format N`. What follows belongs to that format; in format 1 it is the
-release that wrote the file, for people.
+In every release, `FORMAT` starts with the line `kvnode data format N`. The rest depends on the version. In
+version 1 it names the release that wrote the file, for operators.
 
 Invariants:
-- `settle` comes before everything else that reads or writes the directory.
-- `FORMAT` is there whole or not at all: it gets its name when it is durable. A directory without it is of `UNMARKED`, new or of
-  an earlier release, so a crash before it is there harms nothing.
+- `ensure_format` runs before anything else reads or writes the directory.
+- `FORMAT` is written atomically: it is synced under a temporary name and then renamed. A directory without
+  the file has the version of its segments, or `UNMARKED`, so a crash before the rename is harmless.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from kvnode.storage import frame
 from kvnode.storage.disk import Disk, OutOfSpace
 
 VERSION: Final = cluster_version.MIN_SUPPORTED
-"""What a new directory begins with."""
+"""The format version of a new data directory."""
 UNMARKED: Final = 1
-"""What a directory without `FORMAT` has: releases that did not write one knew no other format."""
+"""The format version assumed if neither `FORMAT` nor a WAL segment states one."""
 FORMAT_NAME: Final = "FORMAT"
 _NEW_NAME = "FORMAT.new"
 _SIZE_BYTES_MAX = 4096
@@ -36,39 +36,42 @@ _FIRST_LINE = re.compile(rb"kvnode data format ([1-9][0-9]{0,8})\n")
 _RELEASE = re.compile(rb"^written by kvnode ([0-9A-Za-z.+-]{1,40})$", re.MULTILINE)
 _SEGMENT_NAME = re.compile(r"log-\d{16}")
 _SEGMENT_VERSION = struct.Struct("<H")
-"""Behind the header of a segment's first frame, in all formats."""
+"""The version field, which follows the header of a segment's first frame in every format."""
 
 
 class FormatVersion(NamedTuple):
-    """What `FORMAT` says. `release` wrote it; empty if it does not say."""
+    """A format version and the release that wrote it. `release` is empty if unknown."""
 
     version: int
     release: str = ""
 
 
 def read_mark(disk: Disk, where: str) -> FormatVersion | None:
-    """What `FORMAT` in the directory `where` says; None if there is none. Raises `UnknownFormat` if it says nothing."""
+    """Read the `FORMAT` file, or return None if it is missing.
+
+    `where` is the directory's path for error messages. Raises `UnknownFormat` if the file is malformed.
+    """
     if FORMAT_NAME not in disk.names():
         return None
     data = disk.read(FORMAT_NAME, 0, _SIZE_BYTES_MAX)
     if not (line := _FIRST_LINE.match(data)):
-        found = f"it begins with {data[:40]!r}" if data else "it is empty"
+        found = f"it starts with {data[:40]!r}" if data else "it is empty"
         raise UnknownFormat(
-            f"{where}/{FORMAT_NAME} does not say which format the data directory has: {found}. (This release writes "
-            f"'kvnode data format {VERSION}'.) Nothing was changed. Check the disk; " + RESTORE
+            f"{where}/{FORMAT_NAME} is not a valid format file: {found}, but a line like "
+            f"'kvnode data format {VERSION}' was expected. Nothing was changed. Check the disk; " + RESTORE
         )
     release = _RELEASE.search(data)
     return FormatVersion(int(line[1]), release[1].decode() if release else "")
 
 
 def version_of(disk: Disk, where: str) -> FormatVersion:
-    """What the directory is of; changes nothing. Raises `UnknownFormat` as `read_mark`.
+    """Return the format version of a directory without modifying it. Raises `UnknownFormat`.
 
-    Where `FORMAT` is missing the segments are asked, in case only it was lost. A segment whose header is damaged says nothing
-    here: the log has the words for that.
+    If `FORMAT` is missing, the segment headers are used, in case only that file was lost. A corrupt segment
+    header is ignored here, because WAL recovery reports it.
     """
-    if (mark := read_mark(disk, where)) is not None:
-        return mark
+    if (stored := read_mark(disk, where)) is not None:
+        return stored
     return FormatVersion(
         max(
             (_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)),
@@ -77,30 +80,33 @@ def version_of(disk: Disk, where: str) -> FormatVersion:
     )
 
 
-def check(mark: FormatVersion, where: str) -> None:
-    """Raises `UnknownFormat` unless this release reads what `where`, a directory or a file of one, holds."""
-    if cluster_version.is_supported(mark.version):
+def check(stored: FormatVersion, where: str) -> None:
+    """Raise `UnknownFormat` unless this release can read the format of the directory or file `where`."""
+    if cluster_version.is_supported(stored.version):
         return
     release = (
-        f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
+        f"kvnode {stored.release}"
+        if stored.release
+        else f"a release of kvnode that reads format {stored.version}"
     )
-    age = "a newer" if mark.version > cluster_version.newest() else "another"
+    age = "a newer" if stored.version > cluster_version.newest() else "another"
     reads = (
         f"{cluster_version.MIN_SUPPORTED}"
         if cluster_version.newest() == cluster_version.MIN_SUPPORTED
         else f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}"
     )
     raise UnknownFormat(
-        f"{where} has data format {mark.version}, of {age} release; this one, {__version__}, reads format {reads}. "
-        f"Nothing was changed. Install {release}. (Do not start a copy from before that: it has forgotten what this node "
-        "promised to the others since)"
+        f"{where} has data format {stored.version}, from {age} release, but kvnode {__version__} "
+        f"reads format {reads}. Nothing was changed. Install {release}. Do not start from an older copy "
+        "of the data directory: it lacks votes and writes that this node has acknowledged since"
     )
 
 
 def settle(disk: Disk, where: str) -> None:
-    """See to it that the directory `where` has the format of this release, and says so.
+    """Check that this release supports the directory's format, and write `FORMAT` if it is missing.
 
-    Raises `UnknownFormat`, with nothing changed; DiskFailed. A disk too full for the mark goes without, until a later start.
+    If the disk is full, writing the file is left to a later start. Raises `UnknownFormat` before changing
+    anything, or `DiskFailed`.
     """
     found = version_of(disk, where)
     check(found, where)
@@ -109,14 +115,17 @@ def settle(disk: Disk, where: str) -> None:
 
 
 def raise_to(disk: Disk, version: int, where: str = "") -> bool:
-    """See to it that the directory says at least this version, durably, so that a release which does not know it refuses it
-    instead of calling what is new damaged. False: there is no space. Raises DiskFailed."""
-    mark = read_mark(disk, where)
-    if mark is not None and mark.version >= version:
+    """Durably upgrade the format version to at least `version`. Return False if the disk is full.
+
+    An older release then refuses the directory instead of reporting the new data as corrupt. Raises
+    `DiskFailed`.
+    """
+    stored = read_mark(disk, where)
+    if stored is not None and stored.version >= version:
         return True
     _write(disk, version)
-    mark = read_mark(disk, where)
-    return mark is not None and mark.version >= version
+    stored = read_mark(disk, where)
+    return stored is not None and stored.version >= version
 
 
 def _write(disk: Disk, version: int) -> None:

@@ -1,6 +1,6 @@
-"""A node's data directory before anything in it is read: created, fit for use, this process's alone, of a known format.
+"""Creates, validates and locks a node's data directory before its contents are read.
 
-Owns what may be refused without looking into the log or the store. Never changes what is in a directory that it refuses.
+These checks do not open the WAL or the store, and never modify a directory that they reject.
 """
 
 from __future__ import annotations
@@ -16,16 +16,22 @@ from kvnode.storage import data_format
 from kvnode.storage.disk import BALLAST_NAME, RealDisk, claim, sync_entries
 
 STORE_NAME = "store"
-"""The one sub-directory: LMDB's."""
+"""The subdirectory that holds the LMDB environment."""
 _OWN_FILE = re.compile(rf"log-.+|snapshot-.+|{BALLAST_NAME}|{data_format.FORMAT_NAME}(\.new)?|{STORE_NAME}")
-"""What a node makes. What else there is (`lost+found`) is not looked at."""
+"""The names of the entries that a node creates. Other entries, such as `lost+found`, are ignored."""
 
 
 def take(directory: str | Path) -> int:
-    """Make `directory` this process's, as long as the returned descriptor is open: to the end of the process, however it ends.
+    """Lock the data directory for this process, creating it durably if it is missing.
 
-    It is created if it is missing, durably. Raises UnusableDirectory; UnknownFormat, if this release cannot read it; OSError,
-    if another process has it; DiskFailed.
+    Returns:
+        A file descriptor. The lock is held until it is closed or the process ends.
+
+    Raises:
+        UnusableDirectory: The directory cannot be created, or has the wrong type, owner or permissions.
+        UnknownFormat: This release cannot read the directory's format.
+        OSError: Another process holds the lock.
+        DiskFailed: A read or write failed.
     """
     path = os.path.abspath(directory)
     _create(path)
@@ -44,31 +50,36 @@ def take(directory: str | Path) -> int:
 
 
 def obstacle(path: str) -> str:
-    """What keeps this process from using the existing data directory `path`, and what to do; empty: nothing does."""
+    """Return why this process cannot use an existing data directory and how to fix it, or "" if it can."""
     where = f"the data directory {path}"
     try:
         status = os.stat(path)
     except FileNotFoundError:
-        return f"{where} is a link to nothing: remove it, or correct node.data_dir"
+        return f"{where} is a dangling symbolic link: remove it, or correct node.data_dir"
     except OSError as error:
-        who = user_name(os.geteuid())
-        return f"{where} cannot be reached by {who} ({error.strerror}): let that user pass through the directories above it"
+        return (
+            f"{where} is not accessible to {user_name(os.geteuid())} ({error.strerror}): "
+            "give that user execute permission on its parent directories"
+        )
     if not stat.S_ISDIR(status.st_mode):
         return f"{where} is not a directory: remove it, or correct node.data_dir"
     if os.statvfs(path).f_flag & os.ST_RDONLY:
-        return f"{where} is on a file system that is mounted read-only: see why (kernel log), and mount it for writing"
+        return f"{where} is on a read-only file system: check the kernel log, and remount it read-write"
     owner = status.st_uid
     me = os.geteuid()
     if me == 0 and owner != 0:
-        return f"{where} belongs to {user_name(owner)}, who could not use what root makes in it: {_run_as(owner)}"
+        return (
+            f"{where} belongs to {user_name(owner)}, who could not use files that root creates in it: "
+            f"{_run_as_advice(owner)}"
+        )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        cure = f"{_run_as(owner)}, or {_give(path)}"
-        return f"{where} belongs to {user_name(owner)}, and {user_name(me)} may not write there: {cure}"
-    return _odd_file(path)
+        advice = f"{_run_as_advice(owner)}, or {_ownership_advice(path)}"
+        return f"{where} belongs to {user_name(owner)} and is not writable by {user_name(me)}: {advice}"
+    return _check_own_files(path)
 
 
 def user_name(uid: int) -> str:
-    """A user's name, or its number where it has none here."""
+    """Return the name of a user, or "user <uid>" if the uid has no name."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -76,42 +87,45 @@ def user_name(uid: int) -> str:
 
 
 def _create(path: str) -> None:
-    """Make the directory and those above it, each durably: an entry that is lost takes everything below it along."""
+    """Create a directory and its missing parents.
+
+    Each entry is synced, because losing one in a power failure would lose everything below it.
+    """
     missing = []
     while not os.path.lexists(path):
         missing.append(path)
         path = os.path.dirname(path)
-    for one in reversed(missing):
+    for entry in reversed(missing):
         try:
-            os.mkdir(one, 0o700 if one == missing[0] else 0o755)
-            sync_entries(os.path.dirname(one))
+            os.mkdir(entry, 0o700 if entry == missing[0] else 0o755)
+            sync_entries(os.path.dirname(entry))
         except FileExistsError:
-            continue  # (Another process was quicker.)
+            continue  # Another process created it first.
         except OSError as error:
-            cure = "correct node.data_dir, or repair what is above"
+            advice = "correct node.data_dir, or fix its parent directories"
             if isinstance(error, PermissionError):
-                cure = _give(missing[0])
+                advice = _ownership_advice(missing[0])
             raise UnusableDirectory(
-                f"the data directory {missing[0]} cannot be created or reached: {one}: {error.strerror}: {cure}"
+                f"cannot create the data directory {missing[0]}: {entry}: {error.strerror}: {advice}"
             ) from error
 
 
-def _odd_file(path: str) -> str:
-    """The first of a node's own files that is not what it should be, or not this process's to use; what to do about it."""
-    for one, is_directory in [*own_files(path), *_store_files(os.path.join(path, STORE_NAME))]:
-        status = os.lstat(one)
+def _check_own_files(path: str) -> str:
+    """Describe the first node file with the wrong type or permissions, or return "" if there is none."""
+    for entry, is_directory in [*own_files(path), *_store_files(os.path.join(path, STORE_NAME))]:
+        status = os.lstat(entry)
         if not (stat.S_ISDIR if is_directory else stat.S_ISREG)(status.st_mode):
             wanted = "directory" if is_directory else "regular file"
-            return f"{one} is in the way: kvnode needs a {wanted} with that name; move it elsewhere"
-        if not os.access(one, os.R_OK | os.W_OK):
+            return f"{entry} is not a {wanted}, but kvnode needs one with that name: move it elsewhere"
+        if not os.access(entry, os.R_OK | os.W_OK):
             owner = user_name(status.st_uid)
             me = user_name(os.geteuid())
-            return f"{one} belongs to {owner}, and {me} may not write it: {_give(path)}"
+            return f"{entry} belongs to {owner} and is not writable by {me}: {_ownership_advice(path)}"
     return ""
 
 
 def own_files(path: str) -> list[tuple[str, bool]]:
-    """What a node has made there: paths, and whether each is a directory."""
+    """Return (path, should be a directory) for each entry of the data directory that a node creates."""
     names = sorted(name for name in os.listdir(path) if _OWN_FILE.fullmatch(name))
     return [(os.path.join(path, name), name == STORE_NAME) for name in names]
 
@@ -124,11 +138,11 @@ def _store_files(path: str) -> list[tuple[str, bool]]:
     )
 
 
-def _run_as(owner: int) -> str:
+def _run_as_advice(owner: int) -> str:
     return f"run kvnode as {user_name(owner)}"
 
 
-def _give(path: str) -> str:
+def _ownership_advice(path: str) -> str:
     user = user_name(os.geteuid()).removeprefix("user ")
     return (
         f"as root: install -d -o {user} -m 700 {path}"

@@ -1,17 +1,18 @@
-"""The port to the file system, and its real implementation.
+"""The file system interface of the storage engine, and its implementation on the operating system.
 
-Owns: the files of one data directory (flat names, no sub-directories), the ballast, and the quota.
-Never: retries a write or a sync that failed. After an I/O error the page cache may say what the disk does not (Rebello et al.,
-"Can Applications Recover from fsync Failures?", USENIX ATC 2020), so the error is final: every later write fails, too.
+A `Disk` manages the files of one data directory, the quota, and the ballast, which is a file that reserves
+space for emergencies. A failed write or sync is never retried. After an I/O error the page cache may differ
+from the disk (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020), so the error
+is permanent.
 
 Invariants:
-- `DiskFailed` is sticky: once raised by a write, every later write raises it; reads stay possible.
-- `OutOfSpace` means that nothing has changed: it is raised only where space is reserved (`preallocate`), never by a write into
-  reserved space.
-- What `preallocate` returned is reserved on the disk and reads as zeros where nothing was written.
+- Once a write has raised `DiskFailed`, every later write raises it too. Reads remain possible.
+- `OutOfSpace` means that nothing has changed. Only `preallocate` raises it, never a write to preallocated
+  space.
+- Preallocated space is reserved on the disk and reads as zeros until it is written.
 
-The model of the disk that the log relies on: a sector of `SECTOR_SIZE_BYTES` that was being written when power failed holds
-either its old or its new content; different sectors of one write may differ in that.
+The WAL relies on this failure model: after a power failure, each sector of `SECTOR_SIZE_BYTES` that was being
+written holds either its old or its new content. The sectors of one write may differ in this.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from typing import NamedTuple, Protocol
 from kvnode.invariant import invariant
 
 SECTOR_SIZE_BYTES = 512
-"""The smallest unit any disk writes atomically; disks with larger sectors satisfy the model, too."""
+"""The smallest unit that disks write atomically. Disks with larger sectors also satisfy the model."""
 BALLAST_NAME = "ballast"
 
 
 class DiskFailed(Exception):
-    """The disk failed a write or a sync. Final: nobody knows what is on the disk, so the node must stop."""
+    """An I/O operation failed. The state on disk is unknown, so the node must stop."""
 
 
 class OutOfSpace(Exception):
@@ -42,16 +43,18 @@ class DiskUsage(NamedTuple):
     """One measurement of a data directory and its file system, in bytes."""
 
     free_bytes: int
-    """Free space in the file system, whatever the quota is."""
+    """The free space in the file system, regardless of the quota."""
     quota_bytes: int
-    """0 means that there is no quota."""
+    """The quota of the data directory, or 0 if there is none."""
     sizes: dict[str, int]
-    """The disk space of each entry of the directory, including the ballast and whole sub-directories."""
+    """The disk space of each directory entry, including the ballast and whole subdirectories."""
 
 
 def claim(directory: str | Path) -> int:
-    """Keep every other process that claims `directory` out of it, as long as the returned descriptor is open: to the end of
-    this process, however it ends. Raises OSError while another process holds it.
+    """Take an exclusive lock on `directory`, and return the file descriptor that holds it.
+
+    The lock lasts until the descriptor is closed or the process ends. Raises OSError if another process holds
+    it.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -59,15 +62,14 @@ def claim(directory: str | Path) -> int:
     except BlockingIOError:
         os.close(descriptor)
         raise OSError(
-            f"the data directory {directory} is in use by another process, and two would destroy it: "
-            "stop that process, or give this node a directory of its own"
+            f"the data directory {directory} is in use by another process: "
+            "stop that process, or give this node its own directory"
         ) from None
     return descriptor
 
 
 def sync_entries(directory: str) -> None:
-    """Make it durable what was created in `directory`: else a new file's synced bytes may have no name after a power failure.
-    Raises OSError."""
+    """Fsync a directory, so that the names of new files survive a power failure. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -76,71 +78,76 @@ def sync_entries(directory: str) -> None:
 
 
 class Disk(Protocol):
-    """What the log and the snapshots need from a file system.
+    """The file operations that the WAL and snapshot staging need.
 
-    Names are file names within one directory. Different names may be used by different threads at the same time.
+    Names are file names within one directory. Different threads may use different files concurrently. Any I/O
+    error raises `DiskFailed`.
     """
 
     def names(self) -> list[str]:
         """Return the names of the files, sorted."""
 
     def size(self, name: str) -> int:
-        """Return the file's length in bytes. FileNotFoundError."""
+        """Return the file's length in bytes. Raises FileNotFoundError."""
 
     def read(self, name: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
-        """Return the bytes from `offset` on; fewer than asked for at the end. FileNotFoundError; DiskFailed if unreadable."""
+        """Read up to `size_bytes` from `offset`, by default to the end. Raises FileNotFoundError."""
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
-        """Make the file at least `size_bytes` long, creating it if need be; new bytes are zeros, their space reserved, the
-        length durable (the directory's entry is not: `sync_directory`). OutOfSpace leaves everything as it was.
-        `ignore_quota` is for space that `runtime.space` has already granted."""
+        """Create or extend the file to at least `size_bytes`, reserving zero-filled space.
+
+        The new length is durable, but a new file's name is not until `sync_directory`. Raises `OutOfSpace`
+        without changing anything. `ignore_quota` is for space that `runtime.space` has already granted.
+        """
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """Write within what was preallocated. Not durable before `sync`. DiskFailed."""
+        """Write within the preallocated space. The data is not durable until `sync`."""
 
     def sync(self, name: str) -> None:
-        """Make the file's bytes durable (fdatasync). DiskFailed."""
+        """Make the file's data durable (fdatasync)."""
 
     def sync_directory(self) -> None:
-        """Make creations, renames and removals durable. DiskFailed."""
+        """Make file creations, renames and removals durable."""
 
     def rename(self, name: str, new_name: str) -> None:
-        """Rename atomically, replacing `new_name`. Durable after `sync_directory`. DiskFailed."""
+        """Rename a file atomically, replacing `new_name`. This is durable after `sync_directory`."""
 
     def remove(self, name: str) -> None:
-        """Remove the file; no error if there is none. Durable after `sync_directory`. DiskFailed."""
+        """Remove the file if it exists. This is durable after `sync_directory`."""
 
     def close(self, name: str) -> None:
-        """Forget the open file, if it is open."""
+        """Close the file's cached descriptor, if there is one."""
 
     def free_bytes(self) -> int:
-        """Return what can still be written: the file system's free space, or what the quota leaves if that is less."""
+        """Return the file system's free space or the rest of the quota, whichever is smaller."""
 
     def usage(self) -> DiskUsage:
         """Measure the directory and the file system."""
 
     def release_ballast(self) -> None:
-        """Give up the reserve, so that a flush can finish and the log be cut although the disk is full."""
+        """Delete the ballast, so that a flush and a WAL truncation can complete on a full disk."""
 
     def restore_ballast(self) -> bool:
-        """Try to get the reserve back; True if it is there."""
+        """Try to recreate the ballast. Return False if there is not enough space."""
 
     def random_bytes(self, size_bytes: int) -> bytes:
-        """Return bytes that nobody can predict (the simulator's are drawn from its seed)."""
+        """Return unpredictable bytes. The simulator derives them from its seed."""
 
 
 class RealDisk:
-    """The files of `directory` (created if missing), through `os`.
+    """A `Disk` on the operating system's file system.
 
-    `quota_bytes` bounds the disk space (blocks, not lengths) of everything under the directory, sub-directories included; 0: no
-    quota. `ballast_size_bytes` are held in reserve for `release_ballast`; 0: no ballast. A disk too full for the ballast is not
-    an error here; `restore_ballast` tells.
+    Args:
+        directory: The data directory, which is created if it is missing.
+        quota_bytes: The limit on the allocated blocks of everything under the directory. 0 means no quota.
+        ballast_size_bytes: The size of the ballast, or 0 for none. It is not an error if the ballast does not
+            fit, which `restore_ballast` reports.
     """
 
     def __init__(self, directory: str | Path, quota_bytes: int = 0, ballast_size_bytes: int = 0) -> None:
         self._path = os.fspath(directory)
         self.quota_bytes = quota_bytes
-        """May be changed at any time."""
+        """The quota, which may be changed at any time."""
         self._ballast_size_bytes = ballast_size_bytes
         self._failed: str | None = None
         self._fds: dict[str, int] = {}
@@ -168,7 +175,7 @@ class RealDisk:
                     wanted -= len(part)
             except OSError as error:
                 message = (
-                    f"cannot read {self._where(name)}: {error.strerror}. Check the disk (kernel log, SMART)"
+                    f"cannot read {self._path_of(name)}: {error.strerror}. Check the disk (kernel log, SMART)"
                 )
                 raise DiskFailed(message) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
@@ -184,7 +191,8 @@ class RealDisk:
         missing = size_bytes - max(0, old_size_bytes)
         if self.quota_bytes and not ignore_quota and self.quota_bytes - self.used_bytes() < missing:
             raise OutOfSpace(
-                f"{self._where(name)}: {missing} more bytes would exceed the quota of {self.quota_bytes} bytes"
+                f"{self._path_of(name)}: {missing} more bytes would exceed "
+                f"the quota of {self.quota_bytes} bytes"
             )
         fd = -1
         try:
@@ -195,8 +203,8 @@ class RealDisk:
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
                 self._undo_preallocate(name, fd, old_size_bytes)
-                raise OutOfSpace(f"{self._where(name)}: no space for {missing} more bytes") from error
-            raise self._fail(f"cannot reserve {missing} bytes in {self._where(name)}", error) from error
+                raise OutOfSpace(f"{self._path_of(name)}: no space for {missing} more bytes") from error
+            raise self._fail(f"cannot reserve {missing} bytes in {self._path_of(name)}", error) from error
 
     def _undo_preallocate(self, name: str, fd: int, old_size_bytes: int) -> None:
         if fd < 0:
@@ -208,7 +216,7 @@ class RealDisk:
                 self.close(name)
                 os.unlink(name, dir_fd=self._directory_fd)
         except OSError as error:
-            raise self._fail(f"cannot give back the space of {self._where(name)}", error) from error
+            raise self._fail(f"cannot release the space of {self._path_of(name)}", error) from error
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         self._check()
@@ -218,14 +226,14 @@ class RealDisk:
             while written < len(data):
                 written += os.pwrite(fd, memoryview(data)[written:], offset + written)
         except OSError as error:
-            raise self._fail(f"cannot write {self._where(name)}", error) from error
+            raise self._fail(f"cannot write {self._path_of(name)}", error) from error
 
     def sync(self, name: str) -> None:
         self._check()
         try:
             os.fdatasync(self._open(name))
         except OSError as error:
-            raise self._fail(f"cannot sync {self._where(name)}", error) from error
+            raise self._fail(f"cannot sync {self._path_of(name)}", error) from error
 
     def sync_directory(self) -> None:
         self._check()
@@ -240,7 +248,7 @@ class RealDisk:
         try:
             os.rename(name, new_name, src_dir_fd=self._directory_fd, dst_dir_fd=self._directory_fd)
         except OSError as error:
-            raise self._fail(f"cannot rename {self._where(name)} to {new_name}", error) from error
+            raise self._fail(f"cannot rename {self._path_of(name)} to {new_name}", error) from error
         if (fd := self._fds.pop(name, None)) is not None:
             self._fds[new_name] = fd
 
@@ -252,14 +260,14 @@ class RealDisk:
         except FileNotFoundError:
             return
         except OSError as error:
-            raise self._fail(f"cannot remove {self._where(name)}", error) from error
+            raise self._fail(f"cannot remove {self._path_of(name)}", error) from error
 
     def close(self, name: str) -> None:
         if (fd := self._fds.pop(name, None)) is not None:
             os.close(fd)
 
     def close_all(self) -> None:
-        """Close every file and the directory; the disk cannot be used any more."""
+        """Close every file and the directory. The object cannot be used afterwards."""
         for name in list(self._fds):
             self.close(name)
         if self._directory_fd >= 0:
@@ -278,7 +286,7 @@ class RealDisk:
         return DiskUsage(status.f_bavail * status.f_frsize, self.quota_bytes, _sizes(self._path))
 
     def used_bytes(self) -> int:
-        """Return the blocks, in bytes, of all files under the directory: some microseconds a file."""
+        """Return the disk space of all files under the directory. This takes microseconds per file."""
         return sum(_sizes(self._path).values())
 
     def release_ballast(self) -> None:
@@ -301,12 +309,12 @@ class RealDisk:
     def _open(self, name: str) -> int:
         fd = self._fds.get(name)
         if fd is None:
-            invariant("/" not in name, f"{name}: a disk's files have flat names")
+            invariant("/" not in name, f"file name {name} must not contain a slash")
             fd = os.open(name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640, dir_fd=self._directory_fd)
             self._fds[name] = fd
         return fd
 
-    def _where(self, name: str) -> str:
+    def _path_of(self, name: str) -> str:
         return os.path.join(self._path, name)
 
     def _check(self) -> None:
@@ -314,12 +322,18 @@ class RealDisk:
             raise DiskFailed(self._failed)
 
     def _fail(self, message: str, error: OSError) -> DiskFailed:
-        self._failed = f"{message}: {error.strerror}. Stop the node, check the disk (kernel log, SMART), then start it again"
+        self._failed = (
+            f"{message}: {error.strerror}. "
+            "Stop the node, check the disk (kernel log, SMART), then start it again"
+        )
         return DiskFailed(self._failed)
 
 
 def _sizes(path: str) -> dict[str, int]:
-    """Return the disk space of each entry of a directory. What disappears meanwhile or is private (`lost+found`) is skipped."""
+    """Return the disk space of each entry of a directory.
+
+    Entries that disappear during the scan or are not readable, such as `lost+found`, are skipped.
+    """
     sizes = {}
     with os.scandir(path) as entries:
         for entry in entries:
@@ -331,22 +345,22 @@ def _sizes(path: str) -> dict[str, int]:
 
 
 class ReadOnlyDisk(RealDisk):
-    """The files of a directory; what would change them does nothing."""
+    """A `RealDisk` that silently ignores all modifications."""
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
-        """Nothing."""
+        pass
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """Nothing."""
+        pass
 
     def sync(self, name: str) -> None:
-        """Nothing."""
+        pass
 
     def sync_directory(self) -> None:
-        """Nothing."""
+        pass
 
     def rename(self, name: str, new_name: str) -> None:
-        """Nothing."""
+        pass
 
     def remove(self, name: str) -> None:
-        """Nothing."""
+        pass

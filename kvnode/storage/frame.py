@@ -1,29 +1,30 @@
-"""Frames: what the log writes at once, and how a torn one is told from a damaged one.
+"""The format of WAL frames, and the rule that distinguishes a torn write from corruption.
 
-Owns: the bytes around the records of one batch, and the verdict on bytes that are not a frame. Never: does I/O.
-
-A frame is what one `Log.write` makes durable with one sync: a header, the records, and padding to whole sectors.
+A frame is the unit that one `Wal.write` makes durable with one sync. It consists of a header, the records,
+and padding up to a sector boundary. The header has these fields:
 
     magic          4 bytes
-    header crc     u32    CRC-32C of the header's rest; it is the chain: the next frame carries it
-    payload crc    u32    CRC-32C of payload and padding
-    payload size   u32    bytes
-    sequence       u64    1, 2, 3 ... over all segments
-    log id         u64    random, the same in all frames of a log: no value stored by a client can pass for a frame
-    previous crc   u32    header crc of the frame before
-    zero sectors   u32    how many sectors of the frame are all zeros *as written*
-    kind           u16    1: begins a segment, 2: records
+    header crc     u32    CRC-32C of the rest of the header; the next frame repeats it, forming a chain
+    payload crc    u32    CRC-32C of the payload and the padding
+    payload size   u32    in bytes
+    sequence       u64    1, 2, 3 ... across all segments
+    log id         u64    random and constant per WAL, so that a client's value cannot imitate a frame
+    previous crc   u32    the header crc of the previous frame
+    zero sectors   u32    the number of the frame's sectors that were all zeros when it was written
+    kind           u16    1: the first frame of a segment, 2: a batch of records
     reserved       u16    0
 
 Invariants:
-- The padding is 0xFF and at least one byte: the last byte of a frame is never zero.
-- Frame n + 1 is written only after frame n was synced. So any trace of frame n + 1 proves that frame n was durable.
+- The padding is at least one byte of 0xFF, so the last byte of a frame is never zero.
+- Frame n + 1 is written only after frame n is synced. Any trace of frame n + 1 therefore proves that frame n
+  was durable.
 - Bytes that were never written read as zeros.
 
-From these follows the rule for a frame that cannot be read (`judge`). It is *torn*, that is, its write never finished and
-nobody was told about it, only if nothing was written behind it and something of itself is missing: a sector reads as zeros that
-was not zeros when it was written. Everything else is damage. What cannot be told apart is a sector of the very last frame that
-was durable and turned into zeros afterwards; the other replicas still have what it held.
+`find_corruption` derives its rule from these invariants. An unreadable frame is a torn write, which never
+completed and was never acknowledged, only if nothing was written after it and part of it is missing: a sector
+reads as zeros although it was not written as zeros. Everything else is corruption. One case cannot be
+detected: a durable sector of the very last frame that later turns into zeros looks like a torn write. The
+other replicas still have that data.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ SEGMENT = 1
 BATCH = 2
 _HEADER: Final = struct.Struct("<4sIIIQQIIHH")
 _FIELDS: Final = struct.Struct("<IIQQIIHH")
-"""The header behind its own checksum."""
+"""The header fields that the header checksum covers."""
 _FIELDS_OFFSET: Final = 8
 HEADER_SIZE_BYTES: Final = _HEADER.size
 PAYLOAD_SIZE_BYTES_MAX: Final = 2**31
@@ -51,7 +52,7 @@ _PADDING: Final = b"\xff" * SECTOR_SIZE_BYTES
 
 
 class Header(NamedTuple):
-    """A header whose checksum is right."""
+    """A frame header with a valid checksum."""
 
     crc: int
     payload_crc: int
@@ -68,7 +69,7 @@ class Header(NamedTuple):
 
 
 def frame_size(payload_size_bytes: int) -> int:
-    """Return the whole sectors that a frame with such a payload takes, in bytes."""
+    """Return the size in bytes of a frame with this payload size, rounded up to whole sectors."""
     size = HEADER_SIZE_BYTES + payload_size_bytes + 1
     return -(-size // SECTOR_SIZE_BYTES) * SECTOR_SIZE_BYTES
 
@@ -76,7 +77,7 @@ def frame_size(payload_size_bytes: int) -> int:
 def encode_frame(
     parts: list[bytes], size_bytes: int, kind: int, sequence: int, log_id: int, previous_crc: int
 ) -> tuple[bytes, int]:
-    """Return the frame around a payload given in parts (extended by the padding), and the header's crc."""
+    """Return the encoded frame and its header CRC. This appends the padding to the payload `parts`."""
     parts.append(_PADDING[: frame_size(size_bytes) - HEADER_SIZE_BYTES - size_bytes])
     payload = b"".join(parts)
     zeros = _zero_sectors(payload, SECTOR_SIZE_BYTES - HEADER_SIZE_BYTES)
@@ -88,7 +89,7 @@ def encode_frame(
 
 
 def read_header(data: bytes, offset: int) -> Header | None:
-    """Return the header at `offset`, or None if there is no undamaged one."""
+    """Return the header at `offset`, or None if there is no valid header."""
     if data[offset : offset + 4] != MAGIC or offset + HEADER_SIZE_BYTES > len(data):
         return None
     _, crc, payload_crc, size, sequence, log_id, previous_crc, zeros, kind, _ = _HEADER.unpack_from(
@@ -100,7 +101,7 @@ def read_header(data: bytes, offset: int) -> Header | None:
 
 
 def payload_is_intact(data: bytes, offset: int, header: Header) -> bool:
-    """Say whether the payload and the padding of the frame at `offset` are what was written."""
+    """Return True if the payload and padding of the frame at `offset` match their checksum."""
     end = offset + header.frame_size_bytes
     return (
         end <= len(data) and google_crc32c.value(data[offset + HEADER_SIZE_BYTES : end]) == header.payload_crc
@@ -108,7 +109,10 @@ def payload_is_intact(data: bytes, offset: int, header: Header) -> bool:
 
 
 def written_end(data: bytes) -> int:
-    """Return the end of what is not zeros. The last segment is mostly zeros: they are passed over by the block."""
+    """Return the offset after the last nonzero byte.
+
+    The last segment is mostly zeros, so they are skipped in large blocks.
+    """
     end = len(data)
     while end > 0:
         block = data[max(0, end - len(_ZERO_BLOCK)) : end]
@@ -121,39 +125,50 @@ def written_end(data: bytes) -> int:
 def judge(
     data: bytes, offset: int, end_of_data: int, sequence: int, log_id: int, previous_crc: int
 ) -> str | None:
-    """Judge the bytes at `offset` where frame `sequence` should be and cannot be read, in the last segment.
+    """Decide whether an unreadable frame in the last segment is a torn write or corruption.
 
-    `end_of_data` is the end of what is not zeros, beyond `offset`. Returns None if they are a torn tail, which may be cut, or
-    the proof that something durable is damaged.
+    Args:
+        data: The contents of the segment.
+        offset: The position at which the frame is expected.
+        end_of_data: The offset after the last nonzero byte. It must be greater than `offset`.
+        sequence: The expected sequence number.
+        log_id: The id of this WAL.
+        previous_crc: The header CRC of the previous frame.
+
+    Returns:
+        None for a torn write, which may be truncated. Otherwise, the evidence that durable data is corrupt.
     """
     header = read_header(data, offset)
     if header is not None:
         if (header.sequence, header.log_id, header.previous_crc) != (sequence, log_id, previous_crc):
-            return f"frame {header.sequence} is where frame {sequence} should be"
+            return f"expected frame {sequence}, but found frame {header.sequence} out of sequence"
         end = offset + header.frame_size_bytes
         if end > len(data):
-            return f"frame {sequence} reaches beyond the end of the file"
+            return f"frame {sequence} extends beyond the end of the file"
         if end_of_data > end:
-            return f"frame {sequence} is damaged, and more was written behind it"
+            return f"frame {sequence} is corrupt, and more data follows it"
         missing = data[end - 1] == 0 or _zero_sectors(data[offset:end], 0) > header.zero_sectors
         return None if missing else f"frame {sequence} is complete, but its checksum is wrong"
     for later in range(offset + SECTOR_SIZE_BYTES, end_of_data, SECTOR_SIZE_BYTES):
         if data[later : later + 4] == MAGIC:
             found = read_header(data, later)
             if found is not None and found.log_id == log_id and found.sequence > sequence:
-                return f"frame {sequence} is damaged, and frame {found.sequence} follows at byte {later}"
+                return f"frame {sequence} is corrupt, and frame {found.sequence} follows at byte {later}"
     if end_of_data - offset <= HEADER_SIZE_BYTES or data[offset : offset + SECTOR_SIZE_BYTES] == _ZERO_SECTOR:
         return None
-    return f"the header of frame {sequence} is damaged"
+    return f"the header of frame {sequence} is corrupt"
 
 
 def _zero_sectors(data: bytes, first: int) -> int:
-    """Count the all-zero sectors of `data`, the first one beginning at `first`. Mostly one strided copy decides it."""
-    firsts = data[first::SECTOR_SIZE_BYTES]
+    """Count the all-zero sectors of `data`, starting at offset `first`.
+
+    A strided copy of each sector's first byte rules out most sectors at once.
+    """
+    first_bytes = data[first::SECTOR_SIZE_BYTES]
     count = 0
-    at = firsts.find(0)
-    while at >= 0:
-        start = first + at * SECTOR_SIZE_BYTES
+    index = first_bytes.find(0)
+    while index >= 0:
+        start = first + index * SECTOR_SIZE_BYTES
         count += data[start : start + SECTOR_SIZE_BYTES] == _ZERO_SECTOR
-        at = firsts.find(0, at + 1)
+        index = first_bytes.find(0, index + 1)
     return count

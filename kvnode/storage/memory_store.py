@@ -1,6 +1,6 @@
-"""A store in memory: the verified fake of `LmdbStore`, for the simulator and for tests.
+"""An in-memory `Store` for the simulator and for tests.
 
-Owns: rows in dictionaries. Never: touches a file. It passes the same tests as `LmdbStore`.
+This is a verified fake: it passes the same tests as `LmdbStore`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from kvnode.storage.store_copy import Pace
 from kvnode.types import Shard
 
 
-class _Damaged(bytes):
+class _CorruptValue(bytes):
     """A value that fails its checksum."""
 
 
 class _Rows:
-    """One shard's rows. `keys` is sorted, or None; it is replaced and never changed, so that a scan can go on over it."""
+    """The rows of one shard. The sorted `keys` are built lazily and never modified, so scans stay valid."""
 
     __slots__ = ("keys", "values")
 
@@ -37,15 +37,15 @@ class _Rows:
 
 
 class MemoryStore:
-    """What is committed is "durable": `crash` loses nothing else, since a transaction is there whole or not at all.
+    """A `Store` in dictionaries. Commits are atomic and survive `crash`.
 
-    `rng` decides whether a commit that fails as a disk does is nevertheless there after the crash.
+    `rng` decides whether a commit that raised `DiskFailed` turns out to be durable after the crash.
     """
 
     def __init__(self, rng: random.Random | None = None, size_bytes_max: int = 2**40) -> None:
         self.size_bytes_max = size_bytes_max
         self.free_bytes: Callable[[], int] = lambda: 2**40
-        """The free space of a simulated disk that it shares."""
+        """Returns the free space of the simulated disk that the store shares with the WAL."""
         self.commits = 0
         self.damaged: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
@@ -98,13 +98,13 @@ class MemoryStore:
         return b"", self._size_bytes
 
     def damage(self, shard: Shard, key: bytes) -> None:
-        """The row fails its checksum until it is written again."""
-        self._shards[shard].values[key] = _Damaged(self._shards[shard].values[key])
+        """Corrupt a row, so that it fails its checksum until it is written again."""
+        self._shards[shard].values[key] = _CorruptValue(self._shards[shard].values[key])
 
     def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
-        if type(value) is _Damaged:
+        if type(value) is _CorruptValue:
             self.damaged[shard] = f"row {key!r} fails its checksum"
-            raise DamagedRow(f"shard {shard}: a stored row is damaged on this node", shard=shard)
+            raise DamagedRow(f"shard {shard}: a stored row is corrupt on this node", shard=shard)
         return key, value
 
     @contextmanager
@@ -138,18 +138,18 @@ class MemoryStore:
         pass
 
     def fail_next_commit(self) -> None:
-        """The next transaction raises DiskFailed, as does every later one until `crash`."""
+        """Make the next transaction, and every later one until `crash`, raise `DiskFailed`."""
         self._fails_next_commit = True
 
     def crash(self) -> None:
-        """The node stops and starts again. A transaction that failed may turn out to be there."""
+        """Simulate a restart. A transaction that failed may turn out to have been committed."""
         if self._unknown is not None and self._rng.random() < 0.5:
             self._shards.update(self._unknown)
         self._unknown = self._failed = None
         self._fails_next_commit = False
 
     def _install(self, changed: dict[Shard, _Rows]) -> None:
-        """Rows of a shard are replaced as a whole: iterators over the old ones go on undisturbed."""
+        """Replace each changed shard's rows as a whole, so that open iterators are not affected."""
         if self._failed is not None:
             raise DiskFailed(self._failed)
         size_bytes = sum(
@@ -159,7 +159,8 @@ class MemoryStore:
         )
         if size_bytes > self.size_bytes_max:
             raise OutOfSpace(
-                f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; nothing was changed"
+                f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; "
+                "nothing was changed"
             )
         if size_bytes - self._size_bytes > self.free_bytes():
             raise OutOfSpace(f"no space for {size_bytes - self._size_bytes} more bytes; nothing was changed")
@@ -176,5 +177,5 @@ def _scan(
     values: Mapping[bytes, bytes], keys: list[bytes], start: bytes, end: bytes | None, reverse: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
     found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
-    for at in reversed(found) if reverse else found:
-        yield keys[at], values[keys[at]]
+    for index in reversed(found) if reverse else found:
+        yield keys[index], values[keys[index]]

@@ -1,13 +1,14 @@
-"""A shard's table: the newest writes in memory, over those being flushed, over the store.
+"""The memtable of a shard, which buffers recent writes in memory on top of the store.
 
-Owns: the memory table and the frozen one. Never: writes to the store (the flush does), or decides when to flush.
+As in an LSM store, there are three layers: the active memtable, a frozen memtable that is being flushed, and
+the store. The caller decides when to flush, and writes the frozen memtable to the store.
 
 Invariants:
-- A read sees the newest write of a key: memory over frozen over store; a deletion hides what is below it.
-- While a frozen table is being flushed it does not change, so the flush thread may iterate over it; it is dropped only after
-  the store has it, so no read misses a row in between.
-- Lists of keys are replaced, never changed in place: a scan goes on over the order it began with. A row that is written behind
-  a scan's back may or may not be seen by it.
+- A read returns the value from the newest layer that has the key. A tombstone hides the older layers.
+- The frozen memtable is immutable, so the flush thread can iterate over it. It is dropped only after the
+  store has committed it, so a read never misses a row.
+- Sorted key lists are replaced and never modified, so a scan keeps the order that it started with. A scan may
+  or may not see a row that is written while it runs.
 """
 
 from __future__ import annotations
@@ -26,14 +27,19 @@ if TYPE_CHECKING:
     from kvnode.storage.store import Store
 
 ROW_OVERHEAD_BYTES: Final = 160
-"""What a row takes in memory beyond the bytes of its key and value: two object headers, a dictionary's slot, a list's."""
-INSERTED_SHARE: Final = 32
-"""New keys are inserted one by one if they are fewer than a 32nd of the sorted ones; else all are sorted anew."""
+"""The memory per row in addition to its key and value: two object headers, a dict slot and a list slot."""
+INSERTION_RATIO: Final = 32
+"""New keys are inserted one by one if the sorted keys outnumber them by this factor.
+
+Otherwise all are sorted.
+"""
 
 
 class _Keys:
-    """The keys of a table, put in order only when a scan needs it: sorting at every write, or when a flush begins, would stall
-    the event loop."""
+    """The keys of a memtable, sorted lazily when a scan needs them.
+
+    Sorting on every write, or at the start of a flush, would stall the event loop.
+    """
 
     __slots__ = ("_sorted", "new")
 
@@ -45,12 +51,12 @@ class _Keys:
         """Return all keys, sorted, in a list that never changes."""
         new = self.new
         if new:
-            if len(new) * INSERTED_SHARE < len(self._sorted):
+            if len(new) * INSERTION_RATIO < len(self._sorted):
                 keys = self._sorted.copy()
                 for key in new:
                     insort(keys, key)
             else:
-                # Timsort finds the sorted run, and merges.
+                # Timsort detects the sorted run and merges the new keys into it.
                 keys = self._sorted + new
                 keys.sort()
             self._sorted = keys
@@ -59,7 +65,7 @@ class _Keys:
 
 
 class Table:
-    """The ordered rows of one shard. Used by one thread, the event loop's."""
+    """The ordered rows of one shard, across memtables and store. Only the event loop's thread may use it."""
 
     __slots__ = (
         "_frozen",
@@ -102,7 +108,7 @@ class Table:
         memory[key] = value
 
     def delete(self, key: bytes) -> None:
-        """Remove the key, if it is there."""
+        """Delete the key by writing a tombstone."""
         memory = self._memory
         if key in memory:
             self._size_bytes -= len(memory[key] or b"")
@@ -112,8 +118,10 @@ class Table:
         memory[key] = None
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows of [start, end) in byte order, or from the last to the first; `end` None: to the last. Valid while no
-        other code runs than the caller's own, which may write; see the module's invariants."""
+        """Iterate over the rows in [start, end) in byte order, or in reverse. An `end` of None is unbounded.
+
+        The caller may write during the scan, but must not let other code run. Use `view` for that.
+        """
         if reverse:
             return self._scan_back(start, end)
         newer = _overlay(self._memory, self._keys.ordered(), start, end)
@@ -124,9 +132,11 @@ class Table:
         return rows if first is None else _merge_live(first, newer, rows)
 
     def view(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of [start, end) as they are now, whatever is written or flushed while they are read. Copies the memory
-        table's dictionary at once, and sorts it when the first row is wanted."""
-        return _viewed(
+        """Iterate over a point-in-time view of [start, end), unaffected by later writes and flushes.
+
+        This copies the memtables immediately, and sorts the copy when the first row is requested.
+        """
+        return _iterate_view(
             {**(self._frozen or {}), **self._memory}, self._store.scan(self._shard, start, end), start, end
         )
 
@@ -140,9 +150,11 @@ class Table:
         return _newest(heapq.merge(*layers, key=itemgetter(0), reverse=True))
 
     def freeze(self) -> Mapping[bytes, bytes | None]:
-        """Begin a flush: return the memory table (None: deleted), which does not change until `thaw`; new writes go to a new
-        one."""
-        invariant(self._frozen is None, f"shard {self._shard}: a second flush begins before the first ended")
+        """Start a flush: freeze the active memtable and return it. A value of None is a tombstone.
+
+        The result does not change until `thaw`. New writes go to an empty memtable.
+        """
+        invariant(self._frozen is None, f"shard {self._shard}: a flush started while another is in progress")
         self._frozen = self._memory
         self._frozen_keys = self._keys
         self._frozen_bytes = self._size_bytes
@@ -150,8 +162,10 @@ class Table:
         return MappingProxyType(self._frozen)
 
     def thaw(self, flushed: bool) -> None:
-        """End a flush: the store has the frozen table (or does not, then it returns under the newer writes). Does nothing if
-        `reset` came in between."""
+        """End a flush. If it failed, merge the frozen memtable back under the newer writes.
+
+        This does nothing if `reset` was called during the flush.
+        """
         if self._frozen is None:
             return
         if not flushed:
@@ -163,22 +177,22 @@ class Table:
         self._frozen, self._frozen_keys = None, _Keys()
 
     def reset(self) -> None:
-        """Forget memory and frozen table: the store's rows were replaced by a snapshot."""
+        """Discard both memtables, because a snapshot has replaced the shard's rows in the store."""
         self._memory, self._keys, self._size_bytes = {}, _Keys(), 0
         self._frozen, self._frozen_keys = None, _Keys()
 
     @property
     def size_bytes(self) -> int:
-        """What the memory table takes in memory, about; the frozen one not counted."""
+        """The approximate memory use of the active memtable."""
         return self._size_bytes
 
     @property
     def unflushed_bytes(self) -> int:
-        """The same, including the frozen table."""
+        """The approximate memory use of the active and the frozen memtable together."""
         return self._size_bytes + (0 if self._frozen is None else self._frozen_bytes)
 
     def __len__(self) -> int:
-        """The rows (and deletions) in the memory table."""
+        """Return the number of rows and tombstones in the active memtable."""
         return len(self._memory)
 
 
@@ -193,12 +207,12 @@ def _overlay(
     reverse: bool = False,
 ) -> Iterator[Change]:
     found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
-    for at in reversed(found) if reverse else found:
-        key = keys[at]
+    for index in reversed(found) if reverse else found:
+        key = keys[index]
         yield key, values[key]
 
 
-def _viewed(
+def _iterate_view(
     changes: dict[bytes, bytes | None], rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     newer = _overlay(changes, sorted(changes), start, end)
@@ -207,7 +221,7 @@ def _viewed(
 
 
 def _merge(newer: Iterator[Change], older: Iterator[Change]) -> Iterator[Change]:
-    """Merge by key; where both have a key, the newer one counts."""
+    """Merge two sorted iterators. If both have a key, the newer change wins."""
     above = next(newer, None)
     below = next(older, None)
     while above is not None and below is not None:
@@ -228,7 +242,7 @@ def _merge(newer: Iterator[Change], older: Iterator[Change]) -> Iterator[Change]
 
 
 def _newest(changes: Iterator[Change]) -> Iterator[tuple[bytes, bytes]]:
-    """Of each key's changes, the newest first, only that one; nothing if it is a deletion."""
+    """Yield the first, and thus newest, change of each key, unless it is a tombstone."""
     last: bytes | None = None
     for key, value in changes:
         if key != last and value is not None:
@@ -239,7 +253,7 @@ def _newest(changes: Iterator[Change]) -> Iterator[tuple[bytes, bytes]]:
 def _merge_live(
     first: Change, newer: Iterator[Change], older: Iterator[tuple[bytes, bytes]]
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Merge changes over rows, and leave out what is deleted."""
+    """Merge sorted changes over the store's rows, omitting deleted keys."""
     above: Change | None = first
     for row in older:
         while above is not None and above[0] < row[0]:

@@ -1,16 +1,16 @@
-"""The records of the log, and their bytes.
+"""The record types of the WAL and their binary encoding.
 
-Owns: the format of one record's body. Never: knows about frames, checksums or files; see `kvnode.storage.wal`.
+The first byte of a record is its type. All integers are little-endian.
 
-Formats (little-endian), by the first byte:
     1 entry       shard u16, index u64, term u64, kind u8, data
     2 hard state  shard u16, term u64, commit u64, vote (UTF-8)
     3 eventual    shard u16, data
     4 node        kind u8, data
-Within a frame each body follows its length (u32).
 
-Encoding and decoding are hot (each entry passes here once a node, and once more for each restart): the functions for whole
-frames keep their loops flat.
+Within a frame, each record is preceded by its length (u32). Checksums belong to the frame, not the record.
+
+Every node encodes each entry once and decodes it again on a restart, so `encode_into` and `decode_all` inline
+the common record types.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from kvnode.types import Index, NodeName, Shard, Term, Value
 
 
 class EntryRecord(Value):
-    """An entry appended to a shard's log; a later record with the same or a smaller index replaces what follows (Raft)."""
+    """A Raft log entry of a shard. It replaces all earlier records with the same or a higher index."""
 
     __slots__ = ("data", "index", "kind", "shard", "term")
 
@@ -43,7 +43,7 @@ class EntryRecord(Value):
 
 
 class HardStateRecord(NamedTuple):
-    """A shard's Raft state; the last one counts."""
+    """The persistent Raft state of a shard. The latest record wins."""
 
     shard: Shard
     term: Term
@@ -52,7 +52,7 @@ class HardStateRecord(NamedTuple):
 
 
 class EventualRecord(Value):
-    """An eventual write that was accepted or received, in the words of the eventual protocol."""
+    """An eventual write that this node accepted or received, encoded by the eventual protocol."""
 
     __slots__ = ("data", "shard")
 
@@ -65,7 +65,7 @@ class EventualRecord(Value):
 
 
 class NodeRecord(NamedTuple):
-    """Something about the node itself. Of kinds below `NODE_KINDS_KEPT` the last record is carried on when the log is cut."""
+    """Node-level state. For each kind below `NODE_KINDS_KEPT`, the latest record survives WAL truncation."""
 
     kind: int
     data: bytes
@@ -90,7 +90,7 @@ _SHARD: Final = struct.Struct("<H")
 
 
 def encode(record: Record) -> bytes:
-    """Return the record's body."""
+    """Encode a record, without its length prefix."""
     if type(record) is EntryRecord:
         return _ENTRY.pack(ENTRY, record.shard, record.index, record.term, record.kind) + record.data
     if type(record) is EventualRecord:
@@ -99,15 +99,15 @@ def encode(record: Record) -> bytes:
         return _HARD_STATE.pack(HARD_STATE, record.shard, record.term, record.commit) + record.vote.encode()
     if type(record) is NodeRecord:
         return _NODE.pack(NODE, record.kind) + record.data
-    raise TypeError(f"{type(record).__name__} is not a record of the log")
+    raise TypeError(f"{type(record).__name__} is not a WAL record type")
 
 
 def decode(body: bytes) -> Record:
-    """Return the record of a body. Corrupt, if it is none."""
+    """Decode a record without its length prefix. Raises `Corrupt` if it is malformed."""
     try:
         return _decode(body)
     except (struct.error, UnicodeDecodeError, IndexError) as error:
-        raise Corrupt(f"a record of {len(body)} bytes cannot be read: {error}") from error
+        raise Corrupt(f"cannot decode a WAL record of {len(body)} bytes: {error}") from error
 
 
 def _decode(body: bytes) -> Record:
@@ -122,11 +122,11 @@ def _decode(body: bytes) -> Record:
         return HardStateRecord(shard, term, body[_HARD_STATE.size :].decode(), commit)
     if tag == NODE:
         return NodeRecord(_NODE.unpack_from(body)[1], body[_NODE.size :])
-    raise Corrupt(f"a record of the unknown type {tag}; it may be from a newer version")
+    raise Corrupt(f"unknown WAL record type {tag}; a newer release may have written it")
 
 
 def encode_into(parts: list[bytes], records: Iterable[Record]) -> int:
-    """Append the records with their lengths to `parts`, to be joined into a frame; return the number of bytes."""
+    """Append the length-prefixed records to `parts`, and return their size in bytes."""
     out = BytesWriter()
     for record in records:
         if isinstance(record, EntryRecord):
@@ -147,7 +147,7 @@ def encode_into(parts: list[bytes], records: Iterable[Record]) -> int:
 
 
 def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
-    """Return the records between two offsets of `data`, which `encode_into` wrote. Corrupt, if they are none."""
+    """Decode the records that `encode_into` wrote to `data[offset:end]`. Raises `Corrupt`."""
     records: list[Record] = []
     append = records.append
     length_of = _LENGTH.unpack_from
@@ -158,7 +158,7 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
             body = offset + 4
             offset = body + size
             if offset > end or not size:
-                raise Corrupt(f"a record of {size} bytes does not fit into its frame")
+                raise Corrupt(f"a WAL record of {size} bytes does not fit into its frame")
             tag = data[body]
             if tag == ENTRY:
                 shard, index, term, kind = fields_of(data, body + 1)
@@ -168,5 +168,5 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
             else:
                 append(_decode(data[body:offset]))
     except (struct.error, UnicodeDecodeError, IndexError) as error:
-        raise Corrupt(f"a record at byte {offset} cannot be read: {error}") from error
+        raise Corrupt(f"cannot decode the WAL record at byte {offset}: {error}") from error
     return records

@@ -1,12 +1,12 @@
-"""Snapshots on their way: a shard's rows as chunks of bytes, and the file where a follower gathers them.
+"""Encodes a shard snapshot as chunks, and stages received chunks in a file on the follower.
 
-Owns: the chunks' format, the staging files (`snapshot-<shard>`). Never: installs anything; `Store.replace` does.
+A chunk is one or more whole rows, each encoded as key size (u16), value size (u32), key and value. It has at
+most `chunk_size_bytes`, unless a single row is larger. The staging file is named `snapshot-<shard>`, and
+`Store.replace` installs its rows.
 
-A chunk is one or more whole rows: key size u16, value size u32, key, value. So it is at most `chunk_size_bytes` long, unless a
-single row is longer.
-
-Invariants: what `Staging.finish` yields is exactly what was appended, each chunk checked against its CRC-32C once more; a
-staging file never survives a restart.
+Invariants:
+- `Staging.finish` yields exactly what was appended, and verifies the CRC-32C of each chunk again.
+- A staging file never survives a restart.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from kvnode.types import Shard
 _PREFIX = "snapshot-"
 _HEAD_SIZE: Final = 6
 _RESERVED_SIZE_BYTES = 4 * 1024 * 1024
-"""Space is reserved in steps of at most this size."""
+"""The largest step in which the staging file is preallocated."""
 
 
 def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) -> Iterator[bytes]:
-    """Yield the rows as chunks; none, if there are no rows."""
+    """Encode rows as chunks. An empty shard yields no chunks."""
     out = BytesWriter()
     for key, value in rows:
         if len(out) and len(out) + _HEAD_SIZE + len(key) + len(value) > chunk_size_bytes:
@@ -43,33 +43,33 @@ def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) ->
 
 
 def decode_chunk(data: bytes) -> list[tuple[bytes, bytes]]:
-    """Return the rows of a chunk. Corrupt, if it is not made of whole rows."""
+    """Decode the rows of a chunk. Raises `Corrupt` if it is truncated or malformed."""
     rows: list[tuple[bytes, bytes]] = []
     offset = 0
     end = len(data)
     while offset < end:
         if offset + _HEAD_SIZE > end:
-            raise Corrupt(f"a snapshot's chunk ends within a row, at byte {offset} of {end}")
+            raise Corrupt(f"snapshot chunk is truncated: incomplete row at byte {offset} of {end}")
         key_size = int(read_i16_le(data, offset))
         value_size = int(read_i32_le(data, offset + 2))
         key_end = offset + _HEAD_SIZE + key_size
         value_end = key_end + value_size
         if value_end > end or key_size <= 0 or value_size < 0:
-            raise Corrupt(f"a snapshot's chunk has a malformed row at byte {offset} of {end}")
+            raise Corrupt(f"snapshot chunk has a malformed row at byte {offset} of {end}")
         rows.append((data[offset + _HEAD_SIZE : key_end], data[key_end:value_end]))
         offset = value_end
     return rows
 
 
 def remove_leftovers(disk: Disk) -> None:
-    """Remove what a transfer left that was under way when the node stopped. Call it at the start."""
+    """Remove the staging files of interrupted transfers. Call this at startup."""
     for name in disk.names():
         if name.startswith(_PREFIX):
             disk.remove(name)
 
 
 class Staging:
-    """A snapshot of one shard being received. Begins empty, whatever an earlier one left."""
+    """The staging file for an incoming snapshot of one shard. Creating it discards any earlier file."""
 
     def __init__(self, disk: Disk, shard: Shard, ignore_quota: bool = False) -> None:
         self._ignore_quota = ignore_quota
@@ -82,29 +82,31 @@ class Staging:
 
     @property
     def size_bytes(self) -> int:
-        """The bytes received: the offset of the next chunk."""
+        """The bytes received so far, which is the offset of the next chunk."""
         return self._size_bytes
 
     def append(self, offset: int, data: bytes, crc: int) -> None:
-        """Write the chunk that begins at `offset`; one that is there already is ignored.
+        """Write the chunk that starts at `offset`. A duplicate chunk is ignored.
 
-        Corrupt: `crc` (CRC-32C) is not the data's. ValueError: the chunk does not continue what is there. OutOfSpace: nothing
-        was written. DiskFailed.
+        Raises:
+            Corrupt: The data does not match `crc`, its CRC-32C.
+            ValueError: The chunk does not start at the end of the staged data.
+            OutOfSpace: The disk is full. Nothing was written.
+            DiskFailed: The write failed.
         """
         if google_crc32c.value(data) != crc:
-            raise Corrupt(f"{self._name}: the chunk at byte {offset} was damaged on its way; send it again")
+            raise Corrupt(f"{self._name}: the chunk at byte {offset} was corrupted in transit; send it again")
         if offset + len(data) <= self._size_bytes:
             return
         if offset != self._size_bytes:
             raise ValueError(
-                f"{self._name}: a chunk at byte {offset} does not continue the {self._size_bytes} bytes before it"
+                f"{self._name}: expected a chunk at byte {self._size_bytes}, got one at byte {offset}"
             )
         end = offset + len(data)
         if end > self._reserved_bytes:
             reserved_bytes = -(-end // _RESERVED_SIZE_BYTES) * _RESERVED_SIZE_BYTES
-            reserved_bytes = min(
-                reserved_bytes, end + end // 8
-            )  # A small snapshot must fit on a nearly full disk.
+            # Preallocate at most an eighth extra, so that a small snapshot fits on a nearly full disk.
+            reserved_bytes = min(reserved_bytes, end + end // 8)
             self._disk.preallocate(self._name, reserved_bytes, self._ignore_quota)
             self._reserved_bytes = reserved_bytes
         self._disk.write(self._name, offset, data)
@@ -112,16 +114,16 @@ class Staging:
         self._size_bytes = end
 
     def finish(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the rows as they are read back. Corrupt, if a chunk is not what was written."""
+        """Read the staged rows back from the file. Raises `Corrupt` if a chunk fails its checksum."""
         for offset, size_bytes, crc in self._chunks:
             data = self._disk.read(self._name, offset, size_bytes)
             if google_crc32c.value(data) != crc:
-                message = f"{self._name}: the chunk at byte {offset} is not what was written; check the disk"
+                message = f"{self._name}: the staged chunk at byte {offset} is corrupt; check the disk"
                 raise Corrupt(message, file=self._name)
             yield from decode_chunk(data)
 
     def discard(self) -> None:
-        """Remove the file."""
+        """Remove the staging file."""
         self._disk.remove(self._name)
         self._chunks.clear()
         self._size_bytes = self._reserved_bytes = 0

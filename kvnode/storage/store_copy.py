@@ -1,10 +1,12 @@
-"""A compact copy of the LMDB file, made in steps while the store keeps committing.
+"""Builds a compacted copy of the LMDB file in steps, while the store keeps committing.
 
-LMDB's own compacting copy is one long read transaction and would miss every later commit, so flushes would have to wait for it.
-This copy walks the keys in order instead, and each step first copies again what was committed behind its position.
+LMDB's own compacting copy is one long read transaction and misses later commits, so flushes would have to
+wait for it. This copy walks the keys in order instead. Each step first re-copies the keys up to its position
+that have changed since the previous step.
 
-The store's own file is untouched until one atomic rename replaces it with the complete, synced copy. After a crash the store is
-therefore the old file or the new one, with the same rows, and an unfinished copy is removed at the next start.
+The store's file is untouched until an atomic rename replaces it with the complete, synced copy. After a
+crash, the store is therefore either the old or the new file, with the same rows. An unfinished copy is
+removed at the next start.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ _PREFIX = "copy-"
 
 Row = tuple[bytes, bytes]
 Pace = Callable[[Iterable[Row]], Iterable[Row]]
-"""Passes rows through, and may pause between them."""
+"""A throttle that passes rows through and may sleep between them."""
 
 
 class CopyFailed(Exception):
@@ -29,13 +31,16 @@ class CopyFailed(Exception):
 
 
 def used_bytes(env: lmdb.Environment) -> int:
-    """Return the size of the pages that hold rows. The rest of the file is free pages, which later commits reuse."""
+    """Return the size of the pages in use. The rest of the file is free pages that later commits reuse."""
     stat = env.stat()
     return int((stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"])
 
 
 def read_used_bytes(directory: str) -> int | None:
-    """Return `used_bytes` of a store that another process may have open, or None if it cannot be read. Takes no lock."""
+    """Return `used_bytes` of a store without locking it, or None if it cannot be read.
+
+    Another process may have the store open.
+    """
     try:
         with lmdb.open(directory, readonly=True, create=False, lock=False) as env:
             return used_bytes(env)
@@ -50,24 +55,28 @@ def remove_copies(directory: str) -> None:
 
 
 class StoreCopy:
-    """One copy in progress. Only the thread that commits to the store may use it."""
+    """A compacted copy in progress. Only the thread that commits to the store may use it."""
 
     def __init__(self, directory: str, open_env: Callable[..., lmdb.Environment]) -> None:
         """Create an empty copy in the store's `directory`."""
         self._directory = directory
-        # The lmdb package refuses to open a path twice, and the store may still be open under the path of an earlier copy.
+        # The lmdb package refuses to open a path twice, and the store may still be open under the path of an
+        # earlier copy.
         self._path = os.path.join(directory, _PREFIX + os.urandom(8).hex())
         self.env = open_env(self._path, subdir=False)
         self._position = b""
         self._changed: set[bytes] = set()
 
     def on_change(self, key: bytes) -> None:
-        """Note that a commit writes or deletes `key`."""
+        """Record that a commit writes or deletes `key`, so that it is copied again if necessary."""
         if key <= self._position:
             self._changed.add(key)
 
     def step(self, source: lmdb.Environment, size_bytes: int, pace: Pace) -> bool:
-        """Copy the changed rows and about `size_bytes` of new ones, and sync. Return True if the copy now equals `source`."""
+        """Copy the changed rows and about `size_bytes` of new rows, and sync.
+
+        Return True if the copy now equals `source`.
+        """
         with source.begin() as read, self.env.begin(write=True) as write:
             for key, _ in pace((key, b"") for key in sorted(self._changed)):
                 if (current := read.get(key)) is None:
@@ -77,7 +86,7 @@ class StoreCopy:
             self._changed.clear()
             for key, value in pace(self._remaining(read)):
                 if not write.put(key, value, append=True):
-                    raise CopyFailed("the store's keys are out of order, so it is damaged")
+                    raise CopyFailed("the store is corrupt: its keys are out of order")
                 self._position = key
                 size_bytes -= len(key) + len(value)
                 if size_bytes <= 0:
@@ -85,7 +94,7 @@ class StoreCopy:
         copied = self.env.stat()["entries"]
         stored = source.stat()["entries"]
         if copied != stored:
-            raise CopyFailed(f"the copy has {copied} rows, but the store counts {stored}")
+            raise CopyFailed(f"the copy has {copied} rows, but the store has {stored}")
         return True
 
     def _remaining(self, read: lmdb.Transaction) -> Iterator[Row]:
@@ -94,7 +103,7 @@ class StoreCopy:
             yield from cast("Iterator[Row]", cursor.iternext())
 
     def install(self) -> None:
-        """Rename the copy over the store's files. The caller must sync the directory before the next commit."""
+        """Rename the copy over the store's files. The caller must sync the directory before committing."""
         # The lock file holds no data: LMDB initializes it again whenever no process has it open.
         os.rename(f"{self._path}-lock", os.path.join(self._directory, "lock.mdb"))
         os.rename(self._path, os.path.join(self._directory, DATA_NAME))

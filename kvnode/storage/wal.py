@@ -1,20 +1,22 @@
-"""The log: records of all shards, durable before anything that follows from them leaves the node.
+"""The segmented write-ahead log (WAL) that all shards of a node share.
 
-Owns: the segment files, their order, and the place where the next frame goes. Never: interprets what entries mean; retries
-after a failed write or sync; changes a byte that was durable.
+A record must be durable here before any message that depends on it leaves the node. The WAL does not
+interpret entries, never retries a failed write or sync, and never changes a durable byte.
 
 Invariants:
-- `write` returns only after its records are durable, and a frame is written only after the one before is durable.
-- A segment gets its name (`log-<number>`) only when it has its whole length and its first frame is durable. So the first frame
-  of a segment can never be torn, and numbers have no gaps.
-- A segment begins with the hard state of every shard and the latest node record of each kind below 16: any segment may be the
-  oldest.
-- A frame that cannot be read is cut off only where `kvnode.storage.frame.judge` finds it torn; else `Corrupt` (never a silent
-  truncation; see Alagappan et al., "Protocol-Aware Recovery", FAST 2018, section 3.3).
-- Space is reserved a segment ahead, so that a full disk is met before a write and not within one. While there is no such
-  reserve, entries and eventual writes leave the last part of the active segment to hard states.
+- `write` returns only after its records are durable, and a frame is written only after the previous one is
+  durable.
+- A segment is renamed to `log-<number>` only when it has its full length and its first frame is durable. The
+  first frame of a segment can therefore never be torn, and segment numbers have no gaps.
+- Every segment starts with the hard state of every shard and the latest node record of each kind below
+  `NODE_KINDS_KEPT`, because any segment may become the oldest.
+- An unreadable frame is truncated only if `frame.find_corruption` identifies it as a torn write. Otherwise
+  recovery raises `Corrupt`, and never truncates silently (Alagappan et al., "Protocol-Aware Recovery", FAST
+  2018, section 3.3).
+- The next segment is preallocated as a spare file, so a full disk is detected before a write and not during
+  one. While there is no spare, the end of the active segment is reserved for hard states and node records.
 
-`write`, `reserve_spare` and `cut` are called by one thread, the log's.
+Only the WAL thread calls `write`, `reserve_spare` and `truncate`.
 """
 
 from __future__ import annotations
@@ -36,12 +38,15 @@ SEGMENT_SIZE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
 SPARE_NAME: Final = "log-spare"
 _NAME: Final = re.compile(r"log-(\d{16})")
 _SEGMENT: Final = struct.Struct("<HHIQQ")
-"""The data's format, two reserved, the segment's number and its size in bytes; the kept records follow."""
+"""The segment header: format version, two reserved fields, segment number, and size in bytes.
+
+The records that are carried over from earlier segments follow it.
+"""
 _RESERVE_SIZE_BYTES_MIN: Final = 2048
 
 
 class _Segment:
-    """One file of the log. `largest` holds each shard's largest entry index in it that no later record replaces."""
+    """One WAL file. `largest` maps each shard to its highest entry index here that is not superseded."""
 
     __slots__ = ("largest", "name", "number", "size_bytes", "used_bytes")
 
@@ -54,7 +59,7 @@ class _Segment:
 
 
 class Wal:
-    """The log in the files of `disk`. Call `recover` first and exhaust it; only then may `write` be called."""
+    """The write-ahead log in the files of `disk`. Exhaust `recover` before the first `write`."""
 
     def __init__(
         self,
@@ -62,15 +67,15 @@ class Wal:
         segment_size_bytes: int = SEGMENT_SIZE_BYTES_DEFAULT,
         clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """`clock`, in seconds, tells how long syncs take."""
+        """Create the WAL without reading it. `clock` returns seconds and is used to time syncs."""
         self._disk = disk
         self._clock = clock
         self.sync_s = 0.0
-        """How long the last write's sync took."""
+        """The duration of the last sync, in seconds."""
         self.level = data_format.VERSION
-        """The cluster's: what new segments say of themselves."""
+        """The format version for the headers of new segments, which follows the cluster version."""
         self.allowance_bytes: int | None = None
-        """The disk space that the log may use instead of the quota, or None. It may always have two segments."""
+        """The WAL's own space limit, which replaces the quota, or None. Two segments are always allowed."""
         self._segment_size_bytes = frame.frame_size(segment_size_bytes - frame.HEADER_SIZE_BYTES - 1)
         self._reserve_size_bytes = max(_RESERVE_SIZE_BYTES_MIN, self._segment_size_bytes // 16)
         self._segments: dict[int, _Segment] = {}
@@ -84,27 +89,30 @@ class Wal:
         self._recovered = False
         self._is_starting = False
         self.pinned_by: list[Shard] = []
-        """The shards whose unflushed entries made the last cut keep an old segment."""
+        """The shards whose unflushed entries stopped the last truncation from deleting a segment."""
         self._last_indexes: dict[Shard, Index] = {}
 
     @property
     def active_segment(self) -> int:
-        """The number of the segment that the last write went to, from 1 (0: the disk has never had room for one)."""
+        """The number of the segment being written, from 1. It is 0 if there has never been space for one."""
         return self._active.number if self._active else 0
 
     @property
     def size_bytes(self) -> int:
-        """The bytes written to the segments that are left; their files are larger by the unused rest of the active one."""
+        """The bytes written to the existing segments, not counting their unused preallocated space."""
         return sum(segment.used_bytes for segment in list(self._segments.values()))
 
     @property
     def is_short(self) -> bool:
-        """Whether it has segments to cut, and needs their space for the next one."""
+        """True if the WAL has old segments and needs their space for the next one."""
         return len(self._segments) > 1 and not (self._spare_size_bytes and self._may_reserve())
 
     @property
     def room_bytes(self) -> int:
-        """The bytes that its allowance lets it write before the next cut. At least one segment after a complete cut."""
+        """The bytes that the allowance permits before the next truncation.
+
+        After a complete truncation, this is at least one segment.
+        """
         count = max(2, (self.allowance_bytes or 0) // self._segment_size_bytes)
         segments = list(self._segments.values())
         active_bytes = min(segments[-1].used_bytes, self._segment_size_bytes) if segments else 0
@@ -125,13 +133,16 @@ class Wal:
     # Recovery.
 
     def recover(self) -> Iterator[Record]:
-        """Yield every record in the order of writing, those carried on at the beginning of the oldest segment first.
+        """Yield all records in write order, starting with those carried over into the oldest segment.
 
-        Afterwards a torn tail is gone, what is left of the tail is durable, and the log is ready to append. Raises Corrupt with
-        the file, the offset and what to do, if stored bytes are damaged, and UnknownFormat for a segment of another release;
-        nothing is changed then. Raises DiskFailed.
+        Afterwards, a torn write has been erased, the remaining tail is durable, and the WAL accepts writes.
+
+        Raises:
+            Corrupt: Durable data is corrupt. The error names the file and the offset. Nothing was changed.
+            UnknownFormat: A segment has an unsupported format version. Nothing was changed.
+            DiskFailed: A read, write or sync failed.
         """
-        invariant(not self._segments and not self._recovered, "a log is recovered once")
+        invariant(not self._segments and not self._recovered, "the WAL must be recovered only once")
         data = b""
         tail = 0
         written_end = 0
@@ -151,7 +162,7 @@ class Wal:
                     break
                 tail = segment.used_bytes
                 yield from self._recover_frame(segment, data, header, header.payload_size_bytes, 0)
-            self._judge_tail(segment, data, written_end, number == numbers[-1])
+            self._check_tail(segment, data, written_end, number == numbers[-1])
         self._make_tail_durable(data, tail, written_end)
         self._recovered = True
 
@@ -160,18 +171,18 @@ class Wal:
         for before, number in pairwise(numbers):
             if number != before + 1:
                 raise self._corrupt(
-                    f"log-{before + 1:016d}", 0, f"the file is missing, while segment {number} exists"
+                    f"log-{before + 1:016d}", 0, f"the file is missing, but segment {number} exists"
                 )
         return numbers
 
     def _recover_first_frame(self, segment: _Segment, data: bytes) -> Iterator[Record]:
         header = frame.read_header(data, 0)
         if header is None or header.kind != frame.SEGMENT or not frame.payload_is_intact(data, 0, header):
-            raise self._corrupt(segment.name, 0, "the segment's first frame is damaged")
+            raise self._corrupt(segment.name, 0, "the segment's first frame is corrupt")
         version, _, _, number, size_bytes = _SEGMENT.unpack_from(data, frame.HEADER_SIZE_BYTES)
-        data_format.check(data_format.FormatVersion(version), f"log file {segment.name}")
+        data_format.check(data_format.FormatVersion(version), f"WAL segment {segment.name}")
         if number != segment.number or size_bytes != len(data):
-            found = f"it is segment {number} of {size_bytes} bytes, but the file has {len(data)}"
+            found = f"its header says segment {number} of {size_bytes} bytes; the file has {len(data)} bytes"
             raise self._corrupt(segment.name, 0, found)
         oldest = not self._segments
         if oldest:
@@ -192,8 +203,8 @@ class Wal:
                 yield record
 
     def _follows(self, header: frame.Header) -> bool:
-        ours = (self._sequence, self._log_id, self._chain_crc)
-        return (header.sequence, header.log_id, header.previous_crc) == ours
+        expected = (self._sequence, self._log_id, self._chain_crc)
+        return (header.sequence, header.log_id, header.previous_crc) == expected
 
     def _recover_frame(
         self, segment: _Segment, data: bytes, header: frame.Header, size_bytes: int, skipped_bytes: int
@@ -209,22 +220,26 @@ class Wal:
         self._chain_crc = header.crc
         return found
 
-    def _judge_tail(self, segment: _Segment, data: bytes, written_end: int, last: bool) -> None:
-        """Raise Corrupt, unless the rest of the segment is unused or a torn tail."""
+    def _check_tail(self, segment: _Segment, data: bytes, written_end: int, last: bool) -> None:
+        """Raise `Corrupt` unless the rest of the segment is unused or is a torn write."""
         offset = segment.used_bytes
         if written_end <= offset:
             return
         if not last:
             raise self._corrupt(
-                segment.name, offset, f"frame {self._sequence} is damaged, and another segment follows"
+                segment.name, offset, f"frame {self._sequence} is corrupt, and another segment follows"
             )
-        damage = frame.judge(data, offset, written_end, self._sequence, self._log_id, self._chain_crc)
-        if damage is not None:
-            raise self._corrupt(segment.name, offset, damage)
+        corruption = frame.judge(data, offset, written_end, self._sequence, self._log_id, self._chain_crc)
+        if corruption is not None:
+            raise self._corrupt(segment.name, offset, corruption)
 
     def _make_tail_durable(self, data: bytes, tail: int, written_end: int) -> None:
-        """The last frame may be in the page cache only (the process was killed before its sync, or the sync failed and left the
-        pages clean): write it again and sync it. Zero the torn rest, so that nothing of it can be met behind a later frame."""
+        """Rewrite and sync the last frame, and zero any torn write after it.
+
+        The last frame may exist only in the page cache: the process was killed before its sync, or the sync
+        failed and left the pages marked clean. The torn bytes are zeroed so that no remnant of them can
+        appear after a later frame.
+        """
         self._disk.remove(SPARE_NAME)
         segment = self._active
         if segment is None:
@@ -244,29 +259,30 @@ class Wal:
 
     def _corrupt(self, name: str, offset: int, found: str) -> Corrupt:
         advice = (
-            "Nothing was changed, and the other replicas go on without this node. Do not delete the file alone. "
-            "Check the disk; " + RESTORE
+            "Nothing was changed, and the other replicas continue without this node. "
+            "Do not delete only this file. Check the disk; " + RESTORE
         )
         return Corrupt(
-            f"log file {name} is damaged at byte {offset}: {found}. {advice}", file=name, offset=offset
+            f"WAL segment {name} is corrupt at byte {offset}: {found}. {advice}", file=name, offset=offset
         )
 
     # Writing.
 
     def write(self, batch: Sequence[Record]) -> None:
-        """Append the records and make them durable: one write, one sync. Blocks.
+        """Append the records with one write and one sync, and block until they are durable.
 
-        OutOfSpace: nothing was written, the log is as before; hard states may still fit. DiskFailed: the records may be durable
-        or not, and no write will succeed any more.
+        Raises:
+            OutOfSpace: Nothing was written. A batch of only hard states may still fit.
+            DiskFailed: The records may or may not be durable, and all later writes will fail.
         """
-        invariant(self._recovered, "the log is written before it was recovered")
+        invariant(self._recovered, "the WAL must be recovered before it is written")
         if not batch:
             return
         parts: list[bytes] = []
         size_bytes = records.encode_into(parts, batch)
         invariant(
             size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX,
-            "a batch of %s bytes is written to the log",
+            "a WAL batch of %s bytes exceeds the maximum frame size",
             size_bytes,
         )
         self._make_room(frame.frame_size(size_bytes), batch)
@@ -276,7 +292,7 @@ class Wal:
         self._account(segment, batch)
 
     def write_at_start(self, batch: Sequence[Record]) -> None:
-        """Write records without which the node cannot start. They may use the end of the segment, and the ballast."""
+        """Write records that the node needs to start. They may use the segment's reserve and the ballast."""
         self._is_starting = True
         try:
             self.write(batch)
@@ -287,7 +303,7 @@ class Wal:
             self._is_starting = False
 
     def _make_room(self, size_bytes: int, batch: Sequence[Record]) -> None:
-        """See to it that the active segment has room for a frame, or raise OutOfSpace."""
+        """Ensure that the active segment has room for a frame of `size_bytes`, or raise `OutOfSpace`."""
         room = self._active.size_bytes - self._active.used_bytes if self._active else 0
         if not self._spare_size_bytes:
             self.reserve_spare()
@@ -295,22 +311,25 @@ class Wal:
             bulky = not self._is_starting and any(
                 isinstance(record, EntryRecord | EventualRecord) for record in batch
             )
-            # A node that cannot start cannot be emptied, so the last quarter of the reserve is kept for starts (invariant 31).
+            # Data cannot be deleted from a node that cannot start, so the last quarter of the reserve is kept
+            # for startup (invariant 31).
             start_bytes = 0 if self._is_starting else self._reserve_size_bytes // 4
             if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):
                 return
             is_only_segment = self.allowance_bytes is not None and len(self._segments) == 1
             if not (is_only_segment or (self._is_starting and self._segments)):
                 raise OutOfSpace(
-                    f"no space for the next log segment of {self._segment_size_bytes} bytes; nothing was written"
+                    f"no space for the next WAL segment of {self._segment_size_bytes} bytes; "
+                    "nothing was written"
                 )
-            # The only segment can never be cut. A small one behind it lets the next flush free it, or the node start.
+            # The active segment can never be deleted. Rolling over to a small segment lets the next flush
+            # free the current one, or lets the node start.
             self._roll(size_bytes)
         elif size_bytes > room:
             self._roll(size_bytes)
 
     def reserve_spare(self) -> bool:
-        """Reserve the space of the next segment if possible. Return True if it is reserved."""
+        """Preallocate the next segment if there is space. Return True if it is preallocated."""
         if not (self._spare_size_bytes or self._may_reserve()):
             return False
         try:
@@ -321,7 +340,7 @@ class Wal:
         return True
 
     def _roll(self, size_bytes: int) -> None:
-        """Begin a new segment, in the spare file, with room for a frame of `size_bytes`."""
+        """Turn the spare file into the new active segment, with room for a frame of `size_bytes`."""
         parts = [b""]
         kept_bytes = records.encode_into(parts, self._hard_states.values())
         kept_bytes += records.encode_into(parts, self._node_records.values())
@@ -351,7 +370,7 @@ class Wal:
         self._chain_crc = crc
 
     def _account(self, segment: _Segment, batch: Sequence[Record]) -> None:
-        """Remember what the next segments must carry on, and what must be flushed before this one may go."""
+        """Track the records to carry over into new segments, and the indexes that pin this segment."""
         largest = segment.largest
         for record in batch:
             if isinstance(record, EntryRecord):
@@ -366,19 +385,24 @@ class Wal:
                 self._node_records[record.kind] = record
 
     def _supersede(self, shard: Shard, index: Index) -> None:
-        """Record that recovery will not need the earlier records of `index` and above, because a later record replaces them."""
+        """Unpin the shard's earlier entries from `index` on, because a later record replaces them."""
         for segment in self._segments.values():
             if segment.largest.get(shard, 0) >= index:
                 segment.largest[shard] = index - 1
 
-    # Cutting.
+    # Truncation.
 
     def cut(self, flushed: Mapping[Shard, Index], eventual_flushed_before_segment: int) -> int:
-        """Delete segments that are not needed any more, from the oldest on; return how many.
+        """Delete the oldest segments that are no longer needed, and return how many were deleted.
 
-        A segment goes if it is not the active one, its number is below `eventual_flushed_before_segment`, and each shard's
-        largest entry index in it is at most `flushed[shard]` (a missing shard counts as 0). The first that must stay ends it.
-        Call it only with what a *synced* flush covers.
+        Deletion stops at the first segment that must stay, and the active segment always stays. Both
+        arguments must describe only flushes that have been synced.
+
+        Args:
+            flushed: The highest flushed index of each shard, 0 if absent. A segment with a higher entry
+                stays.
+            eventual_flushed_before_segment: Segments from this number on stay, because they may hold
+                unflushed eventual writes.
         """
         removed = 0
         pinned_by: list[Shard] = []
@@ -389,18 +413,18 @@ class Wal:
                 shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)
             ]:
                 break
-            # One by one, each durably: a crash must not leave a gap between the segments.
+            # Sync each removal separately, so that a crash cannot leave a gap between segments.
             self._disk.remove(segment.name)
             self._disk.sync_directory()
             del self._segments[number]
             removed += 1
         self.pinned_by = pinned_by
         if removed and not self._spare_size_bytes:
-            self.reserve_spare()  # At once, before the store or another program takes the space.
+            self.reserve_spare()  # Do this now, before the store or another program takes the space.
         return removed
 
     def close(self) -> None:
-        """Close the files. What was written is durable already."""
+        """Close the files. Everything that was written is already durable."""
         self._disk.close(SPARE_NAME)
         if self._active:
             self._disk.close(self._active.name)

@@ -270,7 +270,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanize }} calls or connections ran into the limit {{ $labels.limit }}"
           description: >-
-            A client that floods, is too slow, or sends too much. The node's log names it ("closed the connection of ...").
+            A client that floods, is too slow, or sends too much. The node's log names it ("closed the connection from ...").
           runbook: docs/operations.md#a-limit-of-the-transport-refuses
 
       - alert: KvnodeCertificateExpires

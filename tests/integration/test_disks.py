@@ -273,7 +273,7 @@ async def test_damaged_log_is_refused_with_file_and_offset_while_the_others_go_o
             assert code == exit_codes.UNUSABLE_DATA, said
             event = next(line for line in map(json.loads, said.splitlines()) if line["level"] == "critical")
             assert segment.name in event["error"]
-            place = int(event["error"].split("damaged at byte ")[1].split(":")[0])
+            place = int(event["error"].split("corrupt at byte ")[1].split(":")[0])
             assert place <= offset
             assert "Nothing was changed" in event["error"]
             assert segment.read_bytes() == damaged

@@ -23,7 +23,7 @@ from concurrent import futures
 from typing import Any
 
 import kvwire
-from kvwire.server.server import UNPACKERS
+from kvwire.server.server import DECOMPRESSION_THREADS
 from tests.wire import frames as h2
 from tests.wire.clock import VirtualClock, eventually
 from tests.wire.pairs import (
@@ -242,8 +242,8 @@ class Siege:
 
     def _wait_for_unpackers(self) -> None:
         """Block until the server's threads are idle, so that the work of a turn does not depend on their speed."""
-        barrier = threading.Barrier(UNPACKERS)
-        futures.wait([self.server.unpackers.submit(barrier.wait) for _ in range(UNPACKERS)])
+        barrier = threading.Barrier(DECOMPRESSION_THREADS)
+        futures.wait([self.server.unpackers.submit(barrier.wait) for _ in range(DECOMPRESSION_THREADS)])
 
     def _uncounted(self, parts: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the parts without counting the work of producing them."""

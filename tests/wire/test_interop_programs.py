@@ -182,7 +182,7 @@ async def test_curl_with_http1_is_told_to_go(server_wire: Wire) -> None:
     """It ends at once: with an error of curl's own, or with words for people."""
     async with serving(server_wire) as server:
         done = await run("curl", "-sS", "--http1.1", f"http://127.0.0.1:{server.port}/")
-        assert done.code != 0 if server_wire.name == "grpcio" else "This port speaks gRPC" in done.out, done
+        assert done.code != 0 if server_wire.name == "grpcio" else "This port serves gRPC" in done.out, done
 
 
 async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire, body: Path) -> None:

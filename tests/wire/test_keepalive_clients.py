@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvclient._backend import channels
-from kvwire.core.protocol import LAST_LOOK_SECONDS
+from kvwire.core.protocol import KEEPALIVE_GRACE_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import VirtualClock, takes
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.usefixtures("virtual_clock")
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 INTERVAL_S = 0.1
 TIMEOUT_S = 0.25
-DETECTION_S = INTERVAL_S + TIMEOUT_S + LAST_LOOK_SECONDS
+DETECTION_S = INTERVAL_S + TIMEOUT_S + KEEPALIVE_GRACE_SECONDS
 OPTIONS = {
     "grpc.keepalive_time_ms": 100,
     "grpc.keepalive_timeout_ms": 250,

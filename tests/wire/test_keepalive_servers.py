@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvwire.core.protocol import LAST_LOOK_SECONDS
+from kvwire.core.protocol import KEEPALIVE_GRACE_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import takes
@@ -82,7 +82,7 @@ async def test_client_that_answers_no_ping_has_its_calls_cancelled(server_wire: 
         peer.answers_pings = False
         if way == "frozen":
             await peer.stop_reading()
-        with takes(INTERVAL_S + TIMEOUT_S + LAST_LOOK_SECONDS):
+        with takes(INTERVAL_S + TIMEOUT_S + KEEPALIVE_GRACE_SECONDS):
             await soon(methods.cancelled.wait())
         if way == "deaf":
             await peer.end()

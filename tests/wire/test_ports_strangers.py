@@ -90,7 +90,7 @@ async def test_client_of_a_server_that_speaks_something_else_is_told_so(answer: 
         port = server.sockets[0].getsockname()[1]
         async with kvwire.insecure_channel(f"127.0.0.1:{port}") as channel:
             error = await refusal(channel.unary_unary(path("Echo"))(b""))
-    assert "this is not a gRPC server, or it expects TLS" in (error.details() or "")
+    assert "the server is not a gRPC server, or it expects TLS" in (error.details() or "")
 
 
 async def test_peers_that_break_the_protocol_make_one_warning_a_minute(
@@ -102,7 +102,7 @@ async def test_peers_that_break_the_protocol_make_one_warning_a_minute(
         for _ in range(5):
             await said_to(address, h2.PREFACE + h2.data(0, b"nonsense"))
     (record,) = logged(caplog)
-    assert "closed the connection of ipv4:127.0.0.1:" in record.getMessage()
+    assert "closed the connection from ipv4:127.0.0.1:" in record.getMessage()
 
 
 def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(
@@ -115,8 +115,8 @@ def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(
         log.warning(now, "%s broke a rule", "somebody")
     assert [record.getMessage() for record in logged(caplog)] == [
         "somebody broke a rule",
-        "somebody broke a rule (2 more like this since the last such line)",
-        "somebody broke a rule (1 more like this since the last such line)",
+        "somebody broke a rule (2 similar warnings were suppressed)",
+        "somebody broke a rule (1 similar warnings were suppressed)",
     ]
 
 
@@ -174,7 +174,7 @@ async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(
         async with kvwire.insecure_channel(address) as another:
             assert await soon(another.unary_unary(path("Echo"))(b"after")) == b"after"
     (record,) = [record for record in logged(caplog) if record.levelno >= logging.WARNING]
-    assert record.getMessage().startswith("new connections are refused: Too many open files")
+    assert record.getMessage().startswith("cannot accept new connections: Too many open files")
 
 
 async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(

@@ -1,1 +1,1 @@
-"""Calling: channels, the connections that they keep, and their calls."""
+"""The gRPC client: channels, their connections, and the calls on them."""

@@ -1,9 +1,10 @@
-"""A channel for threads: it runs an asyncio `Channel` on a thread of its own, and callers wait for that thread.
+"""A blocking channel for threaded code, which runs an asyncio `Channel` on a background thread.
 
-The channel has the part of `grpc.Channel`'s interface that generated stubs need for unary and bidirectional calls.
+It implements the part of `grpc.Channel` that generated stubs need for unary and bidirectional calls.
 
 Invariants:
-- A caller's thread never touches a connection, so an exception from a signal handler cannot leave one in a broken state.
+- A caller's thread never touches a connection, so an exception from a signal handler cannot leave one in a
+  broken state.
 - A caller waits at most `DEADLINE_SLACK_S` past its deadline, whatever the channel's thread does.
 """
 
@@ -39,10 +40,12 @@ def _cancelled() -> grpc.RpcError:
 class BlockingChannel:
     """Makes the calls of an asyncio channel available to any number of threads.
 
-    A failed call raises `grpc.RpcError`. A call on a closed channel, or in a forked child process, raises `ValueError`.
+    A failed call raises `grpc.RpcError`. A call on a closed channel, or in a forked child process, raises
+    `ValueError`.
 
     Args:
-        channel: An unused channel from `kvwire.insecure_channel` or `kvwire.secure_channel`. This object closes it.
+        channel: An unused channel from `kvwire.insecure_channel` or `kvwire.secure_channel`. This object
+            closes it.
     """
 
     def __init__(self, channel: Channel) -> None:
@@ -96,7 +99,10 @@ class UnaryMethod:
 
 
 class CallFuture:
-    """The outcome of a unary call, like `grpc.Future`. Its callbacks run on the channel's thread and must not block."""
+    """The outcome of a unary call, like `grpc.Future`.
+
+    Its callbacks run on the channel's thread and must not block.
+    """
 
     __slots__ = ("_call", "_callbacks", "_channel", "_deadline", "_outcome", "_pending")
 
@@ -106,7 +112,8 @@ class CallFuture:
         self._call: Any = None
         self._outcome: tuple[Any, Exception | None] | None = None
         self._callbacks: list[Callable[[CallFuture], None]] = []
-        # A bare lock costs a third of a `threading.Event`, and has no state that a signal handler could interrupt.
+        # A bare lock costs a third of a `threading.Event`, and has no state that a signal handler could
+        # interrupt.
         self._pending = threading.Lock()
         self._pending.acquire()
 
@@ -178,7 +185,7 @@ class CallFuture:
 
 
 class ResponseStream:
-    """A bidirectional call: iterate over it to get the responses. A thread of its own sends the requests."""
+    """A bidirectional call. Iterate over it to get the responses. A separate thread sends the requests."""
 
     def __init__(
         self, channel: BlockingChannel, method: Any, requests: Iterator[Any], **options: Any

@@ -1,6 +1,7 @@
-"""A channel with `grpc.aio.Channel`'s interface: makes calls, and starts them when there is a connection for them.
+"""A gRPC channel with the interface of `grpc.aio.Channel`.
 
-Owns the queue of calls that wait. A call fails at once while the server cannot be reached, unless it is `wait_for_ready`.
+The channel creates calls and queues them until a connection can take them. While the server is unreachable, a
+call fails immediately unless it sets `wait_for_ready`.
 """
 
 from __future__ import annotations
@@ -12,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 import grpc.aio
 
-from kvwire.client.call import Call
-from kvwire.client.calls import StreamStreamCall, StreamUnaryCall, UnaryStreamCall, UnaryUnaryCall
+from kvwire.client.call import Call, StreamStreamCall, StreamUnaryCall, UnaryStreamCall, UnaryUnaryCall
 from kvwire.client.stream import Status
 from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Subchannel
 from kvwire.core import addresses, compression
@@ -28,7 +28,7 @@ CLOSED = "Channel is closed."
 
 
 class Target:
-    """A method as calls to it need it: its headers, encoded once, and how its messages become bytes."""
+    """A remote method with its encoded request headers and its serializers."""
 
     __slots__ = ("block", "deserialize", "path", "serialize")
 
@@ -39,14 +39,14 @@ class Target:
         self.block = channel.header_block(path)
 
     def serialized(self, request: Any) -> bytes:
-        """Raises what the serializer raises, TypeError for what is no bytes."""
+        """Serialize a request. Raises TypeError if the result is not bytes, and any serializer error."""
         data = self.serialize(request) if self.serialize is not None else request
         if not isinstance(data, bytes):
-            raise TypeError(f"a request of {self.path} must become bytes, not {type(data).__name__}")
+            raise TypeError(f"a request to {self.path} must serialize to bytes, not {type(data).__name__}")
         return data
 
     def deserialized(self, message: bytes) -> Any:
-        """Raises what the deserializer raises."""
+        """Deserialize a response. Errors of the deserializer propagate."""
         return message if self.deserialize is None else self.deserialize(message)
 
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     UnaryStreamBase = grpc.aio.UnaryStreamMultiCallable[Any, Any]
     StreamUnaryBase = grpc.aio.StreamUnaryMultiCallable[Any, Any]
     StreamStreamBase = grpc.aio.StreamStreamMultiCallable[Any, Any]
-else:  # (grpcio 1.76 has them without parameters.)
+else:  # These classes are not generic at run time in grpcio 1.76.
     UnaryUnaryBase = grpc.aio.UnaryUnaryMultiCallable
     UnaryStreamBase = grpc.aio.UnaryStreamMultiCallable
     StreamUnaryBase = grpc.aio.StreamUnaryMultiCallable
@@ -63,7 +63,7 @@ else:  # (grpcio 1.76 has them without parameters.)
 
 
 class _MultiCallable:
-    """What makes calls of one method."""
+    """A callable that starts calls to one method."""
 
     _kind: Callable[..., Any]
 
@@ -80,40 +80,40 @@ class _MultiCallable:
         wait_for_ready: bool | None = None,
         compression: grpc.Compression | None = None,
     ) -> Any:
-        """A call that is under way. Raises ValueError for metadata that cannot be sent, UsageError on a closed channel."""
+        """Start a call. Raises ValueError for invalid metadata, and UsageError on a closed channel."""
         if credentials is not None:
-            raise ValueError("kvwire has no call credentials: put them into the metadata")
+            raise ValueError("kvwire does not support call credentials; pass them as metadata instead")
         return self._channel.make(
             self._kind, self._target, request, timeout, metadata, bool(wait_for_ready), compression
         )
 
 
 class UnaryUnaryMultiCallable(_MultiCallable, UnaryUnaryBase):
-    """One request, one response."""
+    """Starts calls with one request and one response."""
 
     _kind = UnaryUnaryCall
 
 
 class UnaryStreamMultiCallable(_MultiCallable, UnaryStreamBase):
-    """One request, a stream of responses."""
+    """Starts calls with one request and a stream of responses."""
 
     _kind = UnaryStreamCall
 
 
 class StreamUnaryMultiCallable(_MultiCallable, StreamUnaryBase):
-    """A stream of requests, one response."""
+    """Starts calls with a stream of requests and one response."""
 
     _kind = StreamUnaryCall
 
 
 class StreamStreamMultiCallable(_MultiCallable, StreamStreamBase):
-    """A stream of requests, a stream of responses."""
+    """Starts calls with a stream of requests and a stream of responses."""
 
     _kind = StreamStreamCall
 
 
 class Channel(grpc.aio.Channel):
-    """See grpc.aio's documentation. Belongs to the event loop on which it is first used."""
+    """An implementation of `grpc.aio.Channel`. It is bound to the event loop that first uses it."""
 
     def __init__(
         self,
@@ -129,14 +129,14 @@ class Channel(grpc.aio.Channel):
         self._waiting: dict[Call, None] = {}
         self._subchannel: Subchannel | None = None
         self.loop: asyncio.AbstractEventLoop
-        """The event loop of this channel, once it is used."""
+        """The channel's event loop, which is set on first use."""
         self._closed = False
         self._closing: asyncio.Task[None] | None = None
 
-    # ---- making calls ------------------------------------------------------------------------------------------------
+    # ---- making calls --------------------------------------------------------------------------------------
 
     def header_block(self, path: str) -> bytes:
-        """The headers that all calls of a method begin with."""
+        """Encode the headers that are the same for every call to a method."""
         authority = self.options.authority or self.options.target_name or self._address.authority
         user_agent = f"{self.options.user_agent} {USER_AGENT}".strip()
         fields = (
@@ -159,9 +159,9 @@ class Channel(grpc.aio.Channel):
         timeout: float | None,
         metadata: Any,
         wait_for_ready: bool,
-        wish: grpc.Compression | None,
+        algorithm: grpc.Compression | None,
     ) -> Any:
-        """A call that is under way."""
+        """Create a call of the class `kind` and start it."""
         if self._closed:
             raise grpc.aio.UsageError(CLOSED)
         if self._subchannel is None:
@@ -172,9 +172,9 @@ class Channel(grpc.aio.Channel):
             block += encode(b"grpc-timeout", encode_timeout(timeout))
         if metadata:
             block += encode_metadata(metadata)
-        wish = self._compression if wish is None else wish
-        if wish is not None:
-            encoding = compression.encoding_of(wish)
+        algorithm = self._compression if algorithm is None else algorithm
+        if algorithm is not None:
+            encoding = compression.encoding_of(algorithm)
             if encoding != compression.IDENTITY:
                 block += encode(b"grpc-encoding", encoding)
         call = kind(request, self, target, block, timeout, wait_for_ready, encoding)
@@ -196,7 +196,7 @@ class Channel(grpc.aio.Channel):
         return self._subchannel
 
     def start(self, call: Call) -> None:
-        """Starts a call, now or as soon as there is a connection with room for it."""
+        """Start a call now, or queue it until a connection can take it."""
         subchannel = self._subchannel or self._open()
         connection = subchannel.connection
         if connection is not None and not self._waiting:
@@ -204,14 +204,14 @@ class Channel(grpc.aio.Channel):
         elif self._closed:
             self.loop.call_soon(call.end, Status(UNAVAILABLE, CLOSED))
         elif subchannel.state is TRANSIENT_FAILURE and not call.wait_for_ready:
-            # Not at once: who tries again and again must not keep the event loop from connecting.
-            self.loop.call_soon(call.end, Status(UNAVAILABLE, subchannel.why_failed))
+            # Fail in a later loop iteration, so that a tight retry loop cannot starve the reconnection.
+            self.loop.call_soon(call.end, Status(UNAVAILABLE, subchannel.failure_reason))
         else:
             self._waiting[call] = None
             subchannel.connect()
 
     def withdraw(self, call: Call) -> None:
-        """A call that waited has ended."""
+        """Remove an ended call from the queue."""
         self._waiting.pop(call, None)
 
     def _start_waiting(self) -> None:
@@ -226,11 +226,11 @@ class Channel(grpc.aio.Channel):
             del waiting[call]
             call.begin(connection)
 
-    def _fail_waiting(self, why: str) -> None:
+    def _fail_waiting(self, reason: str) -> None:
         for call in [call for call in self._waiting if not call.wait_for_ready]:
-            call.end(Status(UNAVAILABLE, why))
+            call.end(Status(UNAVAILABLE, reason))
 
-    # ---- grpc.aio.Channel --------------------------------------------------------------------------------------------
+    # ---- grpc.aio.Channel ----------------------------------------------------------------------------------
 
     def unary_unary(
         self,
@@ -239,7 +239,7 @@ class Channel(grpc.aio.Channel):
         response_deserializer: Any = None,
         _registered_method: Any = False,
     ) -> UnaryUnaryMultiCallable:
-        """Makes calls with one request and one response."""
+        """Return a callable for a method with one request and one response."""
         return UnaryUnaryMultiCallable(self, method, request_serializer, response_deserializer)
 
     def unary_stream(
@@ -249,7 +249,7 @@ class Channel(grpc.aio.Channel):
         response_deserializer: Any = None,
         _registered_method: Any = False,
     ) -> UnaryStreamMultiCallable:
-        """Makes calls with one request and a stream of responses."""
+        """Return a callable for a method with one request and a stream of responses."""
         return UnaryStreamMultiCallable(self, method, request_serializer, response_deserializer)
 
     def stream_unary(
@@ -259,7 +259,7 @@ class Channel(grpc.aio.Channel):
         response_deserializer: Any = None,
         _registered_method: Any = False,
     ) -> StreamUnaryMultiCallable:
-        """Makes calls with a stream of requests and one response."""
+        """Return a callable for a method with a stream of requests and one response."""
         return StreamUnaryMultiCallable(self, method, request_serializer, response_deserializer)
 
     def stream_stream(
@@ -269,11 +269,11 @@ class Channel(grpc.aio.Channel):
         response_deserializer: Any = None,
         _registered_method: Any = False,
     ) -> StreamStreamMultiCallable:
-        """Makes calls with a stream of requests and a stream of responses."""
+        """Return a callable for a method with a stream of requests and a stream of responses."""
         return StreamStreamMultiCallable(self, method, request_serializer, response_deserializer)
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """The state; `try_to_connect`: and connects when idle."""
+        """Return the connectivity state. With `try_to_connect`, an idle channel starts connecting."""
         if self._closed:
             return SHUTDOWN
         if try_to_connect:
@@ -281,36 +281,36 @@ class Channel(grpc.aio.Channel):
         return IDLE if self._subchannel is None else self._subchannel.state
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Waits until the state is another one. Raises UsageError on a closed channel, whose state is the last."""
+        """Wait until the state differs from `last_observed_state`. Raises UsageError if closed."""
         if self._closed:
             raise grpc.aio.UsageError(CLOSED)
         while self.get_state() is last_observed_state:
             await self._open().changed()
 
     async def channel_ready(self) -> None:
-        """Connects, and waits until that has succeeded."""
+        """Connect, and wait until the channel is ready."""
         while (state := self.get_state(try_to_connect=True)) is not grpc.ChannelConnectivity.READY:
             if state is SHUTDOWN:
                 raise grpc.aio.UsageError(CLOSED)
             await self.wait_for_state_change(state)
 
     async def __aenter__(self) -> Channel:
-        """The channel."""
+        """Return the channel."""
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        """Closes it."""
+        """Close the channel."""
         await self.close()
 
     async def close(self, grace: float | None = None) -> None:
-        """Takes no more calls; those under way get `grace` seconds, and are cancelled then."""
+        """Close the channel. Calls in flight get `grace` seconds to finish and are then cancelled."""
         if grace is not None and grace < 0:
             raise ValueError(f"grace must be non-negative, got {grace}")
         self._closed = True
         if self._subchannel is not None:
             if self._closing is None:
                 self._closing = asyncio.get_running_loop().create_task(self._close(self._subchannel, grace))
-            await asyncio.shield(self._closing)  # Whoever gives up waiting leaves nothing half closed.
+            await asyncio.shield(self._closing)  # Closing completes even if the caller is cancelled.
 
     async def _close(self, subchannel: Subchannel, grace: float | None) -> None:
         calls = [*self._waiting, *subchannel.calls()]
@@ -326,7 +326,16 @@ def insecure_channel(
     options: Sequence[tuple[str, Any]] | None = None,
     compression: grpc.Compression | None = None,
 ) -> Channel:
-    """A channel without TLS, as `grpc.aio.insecure_channel` makes one."""
+    """Create a plaintext channel, like `grpc.aio.insecure_channel`.
+
+    Args:
+        target: The server's address, such as "host:port" or "unix:path".
+        options: gRPC channel arguments as (name, value) pairs. Unknown names are ignored.
+        compression: The default compression for requests.
+
+    Returns:
+        A channel that connects on first use.
+    """
     return Channel(target, None, options, compression)
 
 
@@ -336,9 +345,20 @@ def secure_channel(
     options: Sequence[tuple[str, Any]] | None = None,
     compression: grpc.Compression | None = None,
 ) -> Channel:
-    """A channel over TLS; `credentials`: `kvwire.ssl_channel_credentials`."""
+    """Create a TLS channel, like `grpc.aio.secure_channel`.
+
+    Args:
+        target: The server's address, such as "host:port" or "unix:path".
+        credentials: The result of `kvwire.ssl_channel_credentials`.
+        options: gRPC channel arguments as (name, value) pairs. Unknown names are ignored.
+        compression: The default compression for requests.
+
+    Returns:
+        A channel that connects on first use.
+
+    Raises:
+        TypeError: The credentials were not created by kvwire.
+    """
     if not isinstance(credentials, ChannelCredentials):
-        raise TypeError(
-            "kvwire's own credentials are needed: kvwire.ssl_channel_credentials(...), with grpc's arguments"
-        )
+        raise TypeError("credentials must come from kvwire.ssl_channel_credentials(), not from grpc")
     return Channel(target, credentials, options, compression)

@@ -1,4 +1,4 @@
-"""The client's role: streams that we open, and a server that goes away."""
+"""The client side of an HTTP/2 connection: stream ids, response headers and GOAWAY."""
 
 from __future__ import annotations
 
@@ -17,54 +17,52 @@ if TYPE_CHECKING:
 
 
 class ClientConnection(Connection["ClientStream"]):
-    """One connection of a client."""
+    """An HTTP/2 connection that a client has opened."""
 
     def __init__(self, metadata_size_max: int, on_change: Callable[[], None]) -> None:
-        """`on_change` is called when a stream may be opened that could not be before, and when none may any more."""
+        """Create a connection. `on_change` is called when its ability to open streams may have changed."""
         self._next_id = 1
         self._on_change = on_change
         self.is_going_away = False
-        """Whether the server takes no more streams on this connection."""
+        """True if no new streams may be opened, after GOAWAY or when the stream ids are used up."""
         self.goodbye = ""
-        """What the server said when it went away."""
-        self.has_answered = False
-        """Whether the server has answered any call."""
+        """A description of the server's GOAWAY frame, or "" if none has arrived."""
+        self.has_responded = False
+        """True once the server has sent response headers for any call."""
         super().__init__(MemoryQuota(1 << 62, ()), metadata_size_max, ((frames.ENABLE_PUSH, 0),))
 
-    def _begin(self, announced: tuple[tuple[int, int], ...]) -> None:
+    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
         self.put(PREFACE)
-        super()._begin(announced)
+        super()._begin(role_settings)
 
     def next_id(self) -> int:
-        """The id of a stream that is opened now."""
+        """Allocate the id for a new stream."""
         stream_id = self._next_id
         self._next_id = self._next_id + 2
         if self._next_id > frames.STREAM_ID_MAX:
             self.is_going_away = True
         return stream_id
 
-    def _read_fields(self, fields: list[Field], begun: ResponseHead | None) -> ResponseHead:
-        return ResponseHead(fields if begun is None else begun.fields + fields)
+    def _read_fields(self, fields: list[Field], prefix: ResponseHead | None) -> ResponseHead:
+        return ResponseHead(fields if prefix is None else prefix.fields + fields)
 
     def _is_idle(self, stream_id: int) -> bool:
         return stream_id >= self._next_id or not stream_id & 1
 
-    def _on_headers(self, stream_id: int, made: ResponseHead, ended: bool) -> None:
+    def _on_headers(self, stream_id: int, headers: ResponseHead, ended: bool) -> None:
         stream = self.streams.get(stream_id)
         if stream is None:
-            self._on_data_of_no_stream(stream_id, 0)
-        elif made.malformed:
-            self.refuse(stream_id, frames.PROTOCOL_ERROR, made.malformed)
+            self._on_frame_without_stream(stream_id, 0)
+        elif headers.malformed:
+            self.refuse(stream_id, frames.PROTOCOL_ERROR, headers.malformed)
         else:
-            if made.is_informational and ended:
-                self.refuse(
-                    stream_id, frames.PROTOCOL_ERROR, "an informational response that ends the stream"
-                )
-            elif made.is_informational:
+            if headers.is_informational and ended:
+                self.refuse(stream_id, frames.PROTOCOL_ERROR, "informational (1xx) response with END_STREAM")
+            elif headers.is_informational:
                 self.rate_limits.on_control()
             else:
-                self.has_answered = True
-                stream.on_headers(made, ended)
+                self.has_responded = True
+                stream.on_headers(headers, ended)
 
     def _on_headers_too_large(self, stream_id: int, error: HeadersTooLarge, ended: bool) -> None:
         stream = self.streams.get(stream_id)
@@ -76,7 +74,7 @@ class ClientConnection(Connection["ClientStream"]):
         self._on_change()
 
     def forget(self, stream: ClientStream) -> None:
-        """A stream is closed: another one may take its place."""
+        """Remove a closed stream, and notify the owner if that frees a slot or drains the connection."""
         was_full = len(self.streams) >= self.peer_streams_max
         super().forget(stream)
         if was_full or (self.is_going_away and not self.streams):
@@ -93,9 +91,9 @@ class ClientConnection(Connection["ClientStream"]):
             f"GOAWAY received; error code: {code}; debug text: {text}" if code or text else "GOAWAY received"
         )
         for stream in [stream for stream in self.streams.values() if stream.id > last]:
-            stream.on_unprocessed(f"the server goes away ({self.goodbye})")
+            stream.on_unprocessed(f"the server did not process the call ({self.goodbye})")
         self._on_change()
 
-    def lose(self, why: str) -> None:
-        """The connection is over: every stream is told, and the server's last words."""
-        super().lose(f"{why} ({self.goodbye})" if self.goodbye else why)
+    def lose(self, reason: str) -> None:
+        """Close the connection, adding the server's GOAWAY message to the reason."""
+        super().lose(f"{reason} ({self.goodbye})" if self.goodbye else reason)

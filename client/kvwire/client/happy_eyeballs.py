@@ -1,6 +1,6 @@
-"""Several attempts at one thing, of which the first that succeeds counts: "Happy Eyeballs" (RFC 8305 §5).
+"""Races staggered connection attempts and keeps the first success ("Happy Eyeballs", RFC 8305 §5).
 
-asyncio's own race ends with a TCP connection, which a host that hangs still makes, and uvloop has none.
+asyncio's own race ends at the TCP handshake, which even a hung server completes, and uvloop has no race.
 """
 
 from __future__ import annotations
@@ -10,8 +10,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 
 async def first_success(attempts: Sequence[Callable[[], Awaitable[None]]], delay: float) -> None:
-    """Makes attempts until one succeeds; the others have ended when this returns. The next one begins when all before it have
-    failed, or the last has taken `delay` seconds. Raises what the last one to fail raised."""
+    """Run attempts until one succeeds, then cancel the others and wait for them.
+
+    The next attempt starts when one fails, or `delay` seconds after the previous start. If all attempts fail,
+    this raises the last error.
+    """
     waiting = list(reversed(attempts))
     running: set[asyncio.Future[None]] = set()
     failure: BaseException | None = None

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 _running: set[LoopThread] = set()
-"""Keeps the loops that a forked child inherits from being finalized there: their descriptors may have been reused."""
+"""Keeps a forked child from finalizing inherited loops, whose file descriptors may have been reused."""
 
 
 def is_gevent_active() -> bool:
@@ -32,14 +32,14 @@ class _GeventSelector(_Selector):  # type: ignore[misc]
     """Lets other greenlets run while the loop waits. The loop must not yield to them anywhere else."""
 
     def select(self, timeout: float | None = None) -> Any:
-        # asyncio keeps its running loop per native thread, so the other greenlets would take this loop for their own.
+        # asyncio tracks the running loop per native thread, so other greenlets would mistake this loop for
+        # their own.
         loop = asyncio._get_running_loop()
         pid = os.getpid()
         asyncio._set_running_loop(None)
         ready = super().select(timeout)
-        while (
-            pid != os.getpid()
-        ):  # Greenlets survive a fork, and the child must not read its parent's sockets.
+        # Greenlets survive a fork, and the child must not read its parent's sockets.
+        while pid != os.getpid():
             threading.Event().wait()
         asyncio._set_running_loop(loop)
         return ready
@@ -50,7 +50,10 @@ class _Loop(asyncio.SelectorEventLoop):
         super().__init__(_GeventSelector() if is_gevent_active() else _Selector())
 
     async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> Any:
-        """Resolve a name on a daemon thread. The default executor refuses work in `atexit` handlers, and delays the exit."""
+        """Resolve a name on a daemon thread.
+
+        The default executor refuses work in `atexit` handlers, and delays the exit.
+        """
         found: concurrent.futures.Future[Any] = concurrent.futures.Future()
         found.set_running_or_notify_cancel()
 
@@ -78,7 +81,8 @@ class LoopThread:
         self._loop = _Loop()
         self._stop_requested = self._loop.create_future()
         self._is_stopped = False
-        # The lock is reentrant because a finalizer or a signal handler may call in while its own thread holds it.
+        # The lock is reentrant because a finalizer or a signal handler may call in while its own thread holds
+        # it.
         self._mutex = threading.RLock()
         self._ended = threading.Event()
         _running.add(self)
@@ -94,14 +98,20 @@ class LoopThread:
         raise ValueError("Cannot invoke RPC on closed channel!")
 
     def run_callback(self, callback: Callable[..., None], *arguments: Any) -> None:
-        """Run a caller's callback from the loop. Under gevent it gets its own greenlet, because taking a lock may yield."""
+        """Run a caller's callback from the loop.
+
+        Under gevent the callback gets its own greenlet, because taking a lock may yield.
+        """
         if self._uses_gevent:
             _thread.start_new_thread(callback, arguments)
         else:
             callback(*arguments)
 
     def submit(self, coroutine: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
-        """Run a coroutine on the loop and return its future. Raises `ValueError` after `stop`, and in a forked child."""
+        """Run a coroutine on the loop and return its future.
+
+        Raises `ValueError` after `stop`, and in a forked child.
+        """
         if self._pid == os.getpid():
             with self._mutex:
                 if not self._is_stopped:
@@ -118,7 +128,10 @@ class LoopThread:
                     self._is_stopped = True
 
     def join(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the loop to end. Returns at once on the loop's own thread and in a forked child."""
+        """Wait up to `timeout` seconds for the loop to end.
+
+        This returns immediately on the loop's own thread and in a forked child.
+        """
         if self._pid == os.getpid() and asyncio._get_running_loop() is not self._loop:
             self._ended.wait(timeout)
 

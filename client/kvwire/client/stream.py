@@ -1,4 +1,4 @@
-"""One attempt of a call, on one connection: what comes back becomes messages, metadata and one status."""
+"""The client side of an HTTP/2 stream, which turns a response into metadata, messages and a status."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ RESET_CODES: Final = {
     frames.ENHANCE_YOUR_CALM: RESOURCE_EXHAUSTED,
     frames.INADEQUATE_SECURITY: PERMISSION_DENIED,
 }
-"""Status of a call whose stream was reset (gRPC over HTTP/2, "Errors"); others: INTERNAL."""
+"""The gRPC status for an RST_STREAM error code ("gRPC over HTTP2", "Errors"). The default is INTERNAL."""
 
 
 class Status(NamedTuple):
-    """How a call ended."""
+    """The final status of a call."""
 
     code: int
     details: str
@@ -46,7 +46,7 @@ DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 
 class ClientStream(Stream["ClientConnection"]):
-    """The stream of a call; its hooks are the call's events."""
+    """One attempt of a call. It forwards the stream's events to the call."""
 
     __slots__ = ("_call", "initial")
 
@@ -58,67 +58,69 @@ class ClientStream(Stream["ClientConnection"]):
 
     @property
     def call(self) -> Call | None:
-        """Whose attempt this is; None for one that was forgotten, which is about to end."""
-        return self._call  # (No plain attribute: findings/mypyc_property_over_attribute.sh.)
+        """The call that this stream belongs to, or None if the call has been garbage collected."""
+        # A subclass cannot override a plain attribute with a property under mypyc
+        # (findings/mypyc_property_over_attribute.sh).
+        return self._call
 
     def unpacked(self, compressed: int, message: bytes) -> bytes:
-        """A message as the server meant it. Raises `MessageRefused`."""
+        """Decompress a response message if it is compressed. Raises `MessageRejected`."""
         if not compressed:
             return message
         assert self.initial is not None
         return compression.unpack(compressed, message, self.initial.encoding, self.message_size_max)
 
     def on_headers(self, head: ResponseHead, ended: bool) -> None:
-        """Initial metadata, or trailers, or both in one."""
+        """Handle initial metadata, trailers, or a Trailers-Only response."""
         if not ended:
             self._on_initial(head)
             return
         self.remote_ended = True
         if self.content_left:
-            self.refuse_content()
+            self.reset_for_content_length()
             return
         if head.success is not None and self.initial is not None and self._partial is None:
             self._end(head.success)
             return
         if self.initial is None:
-            refusal = _refusal(head)
-            if refusal is not None:
-                self._end(refusal)
+            error_status = _non_grpc_status(head)
+            if error_status is not None:
+                self._end(error_status)
                 return
             if head.content_length:
-                self.refuse_content()
+                self.reset_for_content_length()
                 return
         if head.status is None:
             code = HTTP_STATUS_CODES.get(head.http_status or 0, UNKNOWN)
             self._end(Status(code, head.message or "the server sent no grpc-status", head))
         elif head.status == OK:
             head.success = Status(OK, "", head)
-            is_cut = self._partial is not None
-            self._end(Status(INTERNAL, "the stream ended within a message", head) if is_cut else head.success)
+            truncated = Status(INTERNAL, "the stream ended in the middle of a message", head)
+            self._end(head.success if self._partial is None else truncated)
         else:
             self._end(Status(head.status if head.status <= 16 else UNKNOWN, head.message, head))
 
     def _on_initial(self, head: ResponseHead) -> None:
         if self.initial is not None:
             self.give_up(frames.PROTOCOL_ERROR)
-            self._end(Status(INTERNAL, "headers within a response"))
+            self._end(Status(INTERNAL, "unexpected HEADERS frame in the middle of a response"))
             return
-        if head.is_beginning:
-            self._begin(head)
+        if head.is_valid_initial:
+            self._accept_initial(head)
             return
-        refusal = _refusal(head)
-        if refusal is not None:
+        error_status = _non_grpc_status(head)
+        if error_status is not None:
             self.give_up(frames.CANCEL)
-            self._end(refusal)
-        elif not compression.is_known(head.encoding):
+            self._end(error_status)
+        elif not compression.is_supported(head.encoding):
             self.give_up(frames.CANCEL)
             encoding = head.encoding.decode("latin-1")
-            self._end(Status(INTERNAL, f"the server compresses by {encoding!r}, which was not offered"))
+            self._end(Status(INTERNAL, f"the server uses the unsupported grpc-encoding {encoding!r}"))
         else:
-            head.is_beginning = True
-            self._begin(head)
+            head.is_valid_initial = True
+            self._accept_initial(head)
 
-    def _begin(self, head: ResponseHead) -> None:
+    def _accept_initial(self, head: ResponseHead) -> None:
         self.initial = head
         self.content_left = head.content_length
         call = self.call
@@ -126,51 +128,52 @@ class ClientStream(Stream["ClientConnection"]):
             call.on_initial(head)
 
     def on_headers_too_large(self, error: HeadersTooLarge) -> None:
-        """The server's metadata is above the limit."""
+        """Fail the call because the server's metadata exceeds the limit."""
         self.give_up(frames.CANCEL)
         self._end(Status(RESOURCE_EXHAUSTED, str(error)))
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """A response."""
+        """Pass a response message to the call."""
         if self.initial is None:
-            raise MessageRefused(INTERNAL, "a message before the headers")
+            raise MessageRefused(INTERNAL, "the server sent a message before the response headers")
         call = self.call
         if call is not None:
             call.on_message(compressed, message)
 
     def on_end(self) -> None:
-        """The server ended its side without trailers."""
+        """Fail the call because the server ended the stream without trailers."""
         self._end(Status(UNKNOWN, "the server sent no trailers"))
 
-    def on_refused(self, refused: MessageRefused) -> None:
-        """A response is not taken in."""
+    def on_refused(self, error: MessageRefused) -> None:
+        """Fail the call because a response message was rejected."""
         self.give_up(frames.CANCEL)
-        self._end(refusal_status(refused))
+        self._end(rejection_status(error))
 
-    def on_reset(self, code: int | None, why: str) -> None:
-        """The stream was reset, or the connection is lost."""
-        status = Status(UNAVAILABLE if code is None else RESET_CODES.get(code, INTERNAL), why)
+    def on_reset(self, code: int | None, reason: str) -> None:
+        """Fail the call because the stream was reset or the connection was lost."""
+        status = Status(UNAVAILABLE if code is None else RESET_CODES.get(code, INTERNAL), reason)
         call = self.call
         if status.code == CANCELLED and call is not None and call.time_remaining() == 0:
-            # A server whose deadline passes may only reset the stream; our own timer is as late as the event loop is busy.
+            # A server may only reset the stream when the deadline expires, and our own timer fires late if
+            # the event loop is busy.
             status = DEADLINE_PASSED
         self._end(status)
 
-    def on_unprocessed(self, why: str) -> None:
-        """The server did not look at this call: it may be tried again."""
+    def on_unprocessed(self, reason: str) -> None:
+        """Close the stream and let the call retry, because the server did not process it."""
         call = self.call
         self.close()
         if call is not None:
-            call.on_unprocessed(self, Status(UNAVAILABLE, why))
+            call.on_unprocessed(self, Status(UNAVAILABLE, reason))
 
     def on_writable(self) -> None:
-        """What waited has left."""
+        """Notify the call that the send queue has drained."""
         call = self.call
         if call is not None:
             call.on_writable()
 
     def give_up(self, code: int) -> None:
-        """Resets the stream, which nobody needs any more."""
+        """Send RST_STREAM with `code` and close the stream."""
         if not self.is_closed:
             if self.connection.closed is None:
                 self.connection.put(frames.rst_stream(self.id, code))
@@ -187,8 +190,8 @@ class ClientStream(Stream["ClientConnection"]):
             call.on_status(status)
 
 
-class ForgettableStream(ClientStream):
-    """The stream of a call that ends when nobody holds the call any more."""
+class WeakCallStream(ClientStream):
+    """A stream that references its call weakly, so that an abandoned call can be garbage collected."""
 
     __slots__ = ("_reference",)
 
@@ -199,23 +202,25 @@ class ForgettableStream(ClientStream):
 
     @property
     def call(self) -> Call | None:
-        """Whose attempt this is, if that still matters to anybody."""
+        """The call that this stream belongs to, or None if the call has been garbage collected."""
         return self._reference()
 
 
-def refusal_status(refused: MessageRefused) -> Status:
-    """How a call ends whose response is not taken in."""
-    details = refused.details
-    return Status(refused.code, f"CLIENT: {details}" if refused.code == RESOURCE_EXHAUSTED else details)
+def rejection_status(error: MessageRefused) -> Status:
+    """Return the status for a rejected response message, with grpcio's prefix for size errors."""
+    details = error.details
+    return Status(error.code, f"CLIENT: {details}" if error.code == RESOURCE_EXHAUSTED else details)
 
 
-def _refusal(head: ResponseHead) -> Status | None:
-    """Why a first header list is not a gRPC response."""
+def _non_grpc_status(head: ResponseHead) -> Status | None:
+    """Return an error status if the first header list is not a gRPC response, otherwise None."""
     if head.http_status != 200 and head.status is None:
         code = HTTP_STATUS_CODES.get(head.http_status or 0, UNKNOWN)
         return Status(code, f"Received http2 header with status: {head.http_status}", head)
     if head.content_type and not is_grpc(head.content_type) and head.status is None:
         return Status(
-            UNKNOWN, f"the response is {head.content_type.decode('latin-1')!r}, not application/grpc", head
+            UNKNOWN,
+            f"unexpected content-type {head.content_type.decode('latin-1')!r}, expected application/grpc",
+            head,
         )
     return None

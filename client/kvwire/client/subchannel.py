@@ -1,9 +1,9 @@
-"""Keeps a channel connected: connects when there is a reason, backs off when that fails, and tells the state (gRPC connectivity
-semantics, connection back-off).
+"""Manages the connection of a channel: connectivity state, reconnection with backoff, and keepalive.
 
-IDLE -> CONNECTING -> READY -> IDLE (connection lost, or the server goes away); CONNECTING -> TRANSIENT_FAILURE, which lasts,
-with new attempts at growing intervals, until one succeeds. Owns the current link; one whose server goes away is kept by its
-calls alone.
+This follows gRPC's "Connectivity Semantics and API" and "Connection Backoff Protocol". The normal cycle is
+IDLE -> CONNECTING -> READY -> IDLE, where the last step is a lost connection or a GOAWAY. A failed attempt
+leads to TRANSIENT_FAILURE, which lasts until a retry succeeds. After a GOAWAY, the old connection stays open
+until its calls have ended.
 """
 
 from __future__ import annotations
@@ -36,41 +36,40 @@ READY = grpc.ChannelConnectivity.READY
 TRANSIENT_FAILURE = grpc.ChannelConnectivity.TRANSIENT_FAILURE
 SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
-USEFUL_AFTER_SECONDS = 1.0
-"""A connection that lasted so long was of use, even without calls."""
-USELESS_MAX = 3
-"""Connections in a row that may be of no use before the next one has to wait."""
-NO_GRPC = "this is not a gRPC server, or it expects TLS"
+STABLE_AFTER_SECONDS = 1.0
+"""A connection that lasted this long counts as successful, even if it carried no calls."""
+SHORT_LIVED_MAX = 3
+"""The number of consecutive unsuccessful connections after which reconnection backs off."""
+NO_GRPC = "the server is not a gRPC server, or it expects TLS"
 CLOSED_AFTER_HANDSHAKE = "the server closed the connection after the TLS handshake"
 BACKOFF_FACTOR = 1.6
 BACKOFF_JITTER = 0.2
 
 
-class ClientLink(H2Protocol):
-    """A connection of a client, from the attempt to make it."""
+class ClientProtocol(H2Protocol):
+    """The asyncio protocol of a client connection, from the connection attempt on."""
 
     connection: ClientConnection
 
     def __init__(self, loop: asyncio.AbstractEventLoop, *arguments: Any) -> None:
         super().__init__(loop, *arguments)
         self.settled: asyncio.Future[None] = loop.create_future()
-        """The server has greeted."""
-        self.was_told = False
-        """Whether the server's complaint was heard."""
-        self._watch: asyncio.TimerHandle | None = None
+        """Resolves when the server's first SETTINGS frame arrives."""
+        self.keepalive_was_throttled = False
+        """True once the keepalive interval has been doubled for this connection's "too_many_pings"."""
+        self._keepalive_timer: asyncio.TimerHandle | None = None
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the attempt to connect if the server has not sent its SETTINGS yet."""
         transport = self.transport
         super().connection_lost(error)
         if not self.settled.done():
-            self.settled.set_exception(self._why_unsettled(error, transport))
+            self.settled.set_exception(self._handshake_error(error, transport))
             self.settled.exception()  # Mark it as retrieved: the attempt may have been cancelled.
 
-    def _why_unsettled(self, error: Exception | None, transport: asyncio.Transport | None) -> OSError:
-        if isinstance(
-            error, ssl.SSLError
-        ):  # In TLS 1.3, the alert about a client's certificate follows the handshake.
+    def _handshake_error(self, error: Exception | None, transport: asyncio.Transport | None) -> OSError:
+        # In TLS 1.3, the alert about a client's certificate arrives after the handshake.
+        if isinstance(error, ssl.SSLError):
             return error
         if self.connection.received_at > 0:
             return OSError(NO_GRPC)
@@ -78,19 +77,19 @@ class ClientLink(H2Protocol):
             return OSError(CLOSED_AFTER_HANDSHAKE)
         return ConnectionResetError(errno.ECONNRESET, "closed")
 
-    def watch(self, look: Callable[[ClientLink], None], after: float) -> None:
-        """Has somebody look at the link, in so many seconds."""
-        self.unwatch()
-        self._watch = self._loop.call_later(after, look, self)
+    def set_keepalive_timer(self, callback: Callable[[ClientProtocol], None], after: float) -> None:
+        """Schedule `callback(self)` in `after` seconds, replacing any earlier timer."""
+        self.cancel_keepalive_timer()
+        self._keepalive_timer = self._loop.call_later(after, callback, self)
 
-    def unwatch(self) -> None:
-        """Nobody need look any more."""
-        if self._watch is not None:
-            self._watch.cancel()
+    def cancel_keepalive_timer(self) -> None:
+        """Cancel the keepalive timer."""
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
 
 
 class Subchannel:
-    """One address, and the connection to it. Of a name that leads to several places, whichever answers first."""
+    """Maintains the connection to one target. If the target has several addresses, the fastest one wins."""
 
     def __init__(
         self,
@@ -101,34 +100,38 @@ class Subchannel:
         on_ready: Callable[[], None],
         on_failed: Callable[[str], None],
     ) -> None:
-        """`on_ready`: calls may be started. `on_failed(why)`: an attempt failed."""
+        """Create an idle subchannel.
+
+        `on_ready()` is called when queued calls may be able to start, and `on_failed(reason)` when a
+        connection attempt fails.
+        """
         self.state = IDLE
-        self.why_failed = ""
+        self.failure_reason = ""
         self._loop = loop
         self._address = address
         self._credentials = credentials
         self._options = options
         self._on_ready = on_ready
         self._on_failed = on_failed
-        self._link: ClientLink | None = None
-        self._links: dict[ClientLink, None] = {}
+        self._link: ClientProtocol | None = None
+        self._links: dict[ClientProtocol, None] = {}
         self._attempt: asyncio.Task[None] | None = None
         self._failures = 0
-        self._useless = 0
+        self._short_lived = 0
         self._ready_at = 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._keepalive_interval = options.keepalive_interval
         self._watchers: list[asyncio.Future[None]] = []
 
-    # ---- for the channel ---------------------------------------------------------------------------------------------
+    # ---- used by `Channel` ---------------------------------------------------------------------------------
 
     @property
     def connection(self) -> ClientConnection | None:
-        """A connection that takes a call now."""
-        link = self._link
-        if link is None or self.state is not READY:
+        """The connection that can take a new call now, or None."""
+        protocol = self._link
+        if protocol is None or self.state is not READY:
             return None
-        connection = link.connection
+        connection = protocol.connection
         if (
             connection.is_going_away
             or connection.closed is not None
@@ -138,7 +141,7 @@ class Subchannel:
         return connection
 
     def connect(self) -> None:
-        """Connects, unless that is under way or must wait."""
+        """Start connecting, unless the subchannel is connected, connecting or backing off."""
         if self.state is READY and self._link is not None and self._is_exhausted(self._link):
             self._link = None
             self._set(IDLE)
@@ -147,16 +150,16 @@ class Subchannel:
             self._begin_attempt()
 
     @staticmethod
-    def _is_exhausted(link: ClientLink) -> bool:
-        return link.connection.is_going_away
+    def _is_exhausted(protocol: ClientProtocol) -> bool:
+        return protocol.connection.is_going_away
 
     def calls(self) -> list[Any]:
-        """All that are under way, on whichever connection."""
-        calls = [stream.call for link in self._links for stream in link.connection.streams.values()]
+        """Return the calls in flight on all connections, including draining ones."""
+        calls = [stream.call for protocol in self._links for stream in protocol.connection.streams.values()]
         return [call for call in calls if call is not None]
 
     async def changed(self) -> None:
-        """Waits for the next change of the state."""
+        """Wait for the next change of the connectivity state."""
         watcher = self._loop.create_future()
         self._watchers.append(watcher)
         try:
@@ -166,18 +169,18 @@ class Subchannel:
                 self._watchers.remove(watcher)
 
     async def close(self) -> None:
-        """Closes every connection; calls that are left end as UNAVAILABLE."""
+        """Close all connections. The remaining calls end with UNAVAILABLE."""
         self._set(SHUTDOWN)
         if self._retry is not None:
             self._retry.cancel()
         if self._attempt is not None:
             self._attempt.cancel()
             await asyncio.gather(self._attempt, return_exceptions=True)
-        for link in list(self._links):
-            link.connection.lose("the channel is closed")
-            link.close()
+        for protocol in list(self._links):
+            protocol.connection.lose("the channel is closed")
+            protocol.close()
 
-    # ---- connecting --------------------------------------------------------------------------------------------------
+    # ---- connecting ----------------------------------------------------------------------------------------
 
     def _set(self, state: grpc.ChannelConnectivity) -> None:
         if self.state is state or self.state is SHUTDOWN:
@@ -202,70 +205,72 @@ class Subchannel:
 
     async def _connect(self, backoff: float) -> None:
         began = self._loop.time()
-        patience = max(self._options.connect_timeout, backoff)
+        timeout = max(self._options.connect_timeout, backoff)
         try:
-            places = await resolve(self._address, self._loop)
-            attempts = [functools.partial(self._open, place, patience) for place in places]
+            resolved = await resolve(self._address, self._loop)
+            attempts = [functools.partial(self._open, address, timeout) for address in resolved]
             await first_success(attempts, self._options.next_address_delay)
         except TimeoutError:
-            self._fail("the server does not answer in time", began + backoff)
+            self._fail("the connection attempt timed out", began + backoff)
         except OSError as error:
-            is_plain = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
+            is_system_error = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
             reason = (
                 f"connect: {os.strerror(error.errno)} ({error.errno})"
-                if error.errno and is_plain
+                if error.errno and is_system_error
                 else str(error)
             )
             self._fail(f"Failed to connect to remote host: {reason}", began + backoff)
         except Exception as error:
-            if not isinstance(error, ValueError):  # (No host's name: UnicodeError.)
-                logger.exception(
-                    "an attempt to connect to %s failed in an unexpected way", self._address.described
-                )
+            if not isinstance(error, ValueError):  # An invalid host name raises UnicodeError, a ValueError.
+                logger.exception("unexpected error while connecting to %s", self._address.uri)
             self._fail(f"Failed to connect to remote host: {error!r}", began + backoff)
 
-    async def _open(self, address: Address, patience: float) -> None:
-        """Has a connection to one place, within so many seconds, unless another place was quicker."""
-        async with asyncio.timeout(patience) as limit:
-            link = await self._greeted(address, limit)
+    async def _open(self, address: Address, timeout: float) -> None:
+        """Connect to one address within `timeout` seconds, and use the connection if it is the first."""
+        async with asyncio.timeout(timeout) as limit:
+            protocol = await self._handshake(address, limit)
         if self._link is not None:
-            link.close()
+            protocol.close()
             return
-        self._link, self._ready_at = link, self._loop.time()
+        self._link, self._ready_at = protocol, self._loop.time()
         self._set(READY)
-        if self._options.keeps_alive:
-            link.watch(self._keep_alive, self._keepalive_interval)
-        self._on_change(link)
+        if self._options.keepalive_enabled:
+            protocol.set_keepalive_timer(self._keep_alive, self._keepalive_interval)
+        self._on_change(protocol)
 
-    async def _greeted(self, address: Address, limit: asyncio.Timeout) -> ClientLink:
-        """A connection whose server has sent its SETTINGS."""
+    async def _handshake(self, address: Address, limit: asyncio.Timeout) -> ClientProtocol:
+        """Open a connection and wait for the server's SETTINGS frame."""
         credentials = self._credentials
-        link: ClientLink
-        connection = ClientConnection(self._options.metadata_size_max, lambda: self._on_change(link))
-        link = ClientLink(
-            self._loop, connection, lambda _: self._links.setdefault(link), lambda _: self._on_lost(link)
+        protocol: ClientProtocol
+        connection = ClientConnection(self._options.metadata_size_max, lambda: self._on_change(protocol))
+        protocol = ClientProtocol(
+            self._loop,
+            connection,
+            lambda _: self._links.setdefault(protocol),
+            lambda _: self._on_lost(protocol),
         )
         secure = None if credentials is None else Tls(credentials.context, self._server_name)
         if address.path:
-            await self._loop.create_unix_connection(lambda: secure or link, address.path)
+            await self._loop.create_unix_connection(lambda: secure or protocol, address.path)
         else:
-            await self._loop.create_connection(lambda: secure or link, address.host, address.port)
+            await self._loop.create_connection(lambda: secure or protocol, address.host, address.port)
         if secure is not None and credentials is not None:
             if self.state is TRANSIENT_FAILURE:
-                # No call is kept waiting by this attempt. It may be one of a crowd, which only grows if each begins anew.
-                crowded = self._options.handshake_patience * random.uniform(1 - BACKOFF_JITTER, 1)
-                limit.reschedule(max(limit.when() or 0.0, self._loop.time() + crowded))
+                # No fail-fast call waits for this attempt, so it can wait longer. The server may be in a
+                # connection storm, which restarting the attempt would make worse.
+                extended = self._options.handshake_timeout * random.uniform(1 - BACKOFF_JITTER, 1)
+                limit.reschedule(max(limit.when() or 0.0, self._loop.time() + extended))
             await secure.shake_hands(check=credentials.check_server)
-            secure.carry(link)
+            secure.carry(protocol)
         tls = None if secure is None else secure.get_extra_info("ssl_object")
         try:
             if tls is not None and tls.selected_alpn_protocol() not in ALPN:
-                raise OSError("the server does not speak HTTP/2 (ALPN)")
-            await link.settled
+                raise OSError("the server did not negotiate HTTP/2 with ALPN")
+            await protocol.settled
         except BaseException:
-            link.abort("the server did not answer as an HTTP/2 server")
+            protocol.abort("the server did not complete the HTTP/2 handshake")
             raise
-        return link
+        return protocol
 
     @property
     def _server_name(self) -> str:
@@ -275,54 +280,56 @@ class Subchannel:
 
     def _fail(self, reason: str, next_attempt: float) -> None:
         self._failures += 1
-        where = self._address.described
-        self.why_failed = f"failed to connect to all addresses; last error: UNAVAILABLE: {where}: {reason}"
+        where = self._address.uri
+        self.failure_reason = (
+            f"failed to connect to all addresses; last error: UNAVAILABLE: {where}: {reason}"
+        )
         self._set(TRANSIENT_FAILURE)
         if self.state is not SHUTDOWN:
             self._retry = self._loop.call_later(
                 max(0.0, next_attempt - self._loop.time()), self._begin_attempt
             )
-            self._on_failed(self.why_failed)
+            self._on_failed(self.failure_reason)
 
-    # ---- connected ---------------------------------------------------------------------------------------------------
+    # ---- connected -----------------------------------------------------------------------------------------
 
-    def _on_change(self, link: ClientLink) -> None:
-        connection = link.connection
-        if connection.is_settled and not link.settled.done():
-            link.settled.set_result(None)
+    def _on_change(self, protocol: ClientProtocol) -> None:
+        connection = protocol.connection
+        if connection.settings_received and not protocol.settled.done():
+            protocol.settled.set_result(None)
             return
         if connection.is_going_away or connection.closed is not None:
-            if "too_many_pings" in connection.goodbye and not link.was_told:
-                link.was_told = True
-                self._keepalive_interval *= 2  # (gRFC A8.)
+            if "too_many_pings" in connection.goodbye and not protocol.keepalive_was_throttled:
+                protocol.keepalive_was_throttled = True
+                self._keepalive_interval *= 2  # gRFC A8 requires this.
             if not connection.streams:
-                link.close()
-            if self._link is link:
-                self._part_with(connection)
+                protocol.close()
+            if self._link is protocol:
+                self._retire(connection)
         self._on_ready()
 
-    def _on_lost(self, link: ClientLink) -> None:
-        self._links.pop(link, None)
-        link.unwatch()
-        if self._link is link:
-            self._part_with(link.connection)
+    def _on_lost(self, protocol: ClientProtocol) -> None:
+        self._links.pop(protocol, None)
+        protocol.cancel_keepalive_timer()
+        if self._link is protocol:
+            self._retire(protocol.connection)
             self._on_ready()
 
-    def _part_with(self, connection: Any) -> None:
-        """The connection takes no more calls. Several in a row that were of no use count as attempts that failed."""
+    def _retire(self, connection: Any) -> None:
+        """Stop using a connection. Several unsuccessful ones in a row count as failed attempts."""
         self._link = None
         now = self._loop.time()
-        if connection.has_answered or now - self._ready_at >= USEFUL_AFTER_SECONDS:
-            self._failures = self._useless = 0
-        self._useless += 1
-        if self._useless <= USELESS_MAX:
+        if connection.has_responded or now - self._ready_at >= STABLE_AFTER_SECONDS:
+            self._failures = self._short_lived = 0
+        self._short_lived += 1
+        if self._short_lived <= SHORT_LIVED_MAX:
             self._set(IDLE)
         else:
-            self._fail("the server closed the connection at once", now + self._backoff())
+            self._fail("the server keeps closing new connections immediately", now + self._backoff())
 
-    def _keep_alive(self, link: ClientLink) -> None:
+    def _keep_alive(self, protocol: ClientProtocol) -> None:
         after = interval = self._keepalive_interval
-        if link.connection.streams or self._options.keepalive_without_calls:
-            after = link.keep_alive(self._loop.time(), interval, self._options.keepalive_timeout)
-        if link.connection.closed is None:
-            link.watch(self._keep_alive, max(after, 0.001))
+        if protocol.connection.streams or self._options.keepalive_without_calls:
+            after = protocol.keep_alive(self._loop.time(), interval, self._options.keepalive_timeout)
+        if protocol.connection.closed is None:
+            protocol.set_keepalive_timer(self._keep_alive, max(after, 0.001))

@@ -1,1 +1,1 @@
-"""What both sides of a connection share: HTTP/2 and gRPC without I/O, the socket beneath them, and every limit."""
+"""Code shared by client and server: sans-I/O HTTP/2 and gRPC, the asyncio and TLS layers, and limits."""

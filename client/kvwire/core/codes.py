@@ -1,4 +1,4 @@
-"""The numbers of gRPC's status codes, as they stand in `grpc-status`."""
+"""The numeric gRPC status codes, as they appear in the `grpc-status` trailer."""
 
 from typing import Final
 

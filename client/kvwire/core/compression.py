@@ -1,6 +1,7 @@
-"""Compressed messages: gzip and deflate (RFC 1950, 1952), read whenever a peer sends them, written only on request.
+"""Compresses and decompresses gRPC messages with gzip and deflate (RFC 1952 and RFC 1950).
 
-Invariant: never more than the limit of a message is unpacked, whatever the packed form says.
+Compressed messages from a peer are always accepted. Outgoing messages are compressed only on request.
+Decompression stops at the message size limit, which protects against decompression bombs.
 """
 
 from __future__ import annotations
@@ -18,42 +19,45 @@ GZIP = b"gzip"
 DEFLATE = b"deflate"
 _WBITS: Final = {GZIP: 31, DEFLATE: 15}
 ACCEPTED: Final = b"identity, deflate, gzip"
-"""`grpc-accept-encoding`."""
+"""The value that we send in `grpc-accept-encoding`."""
 
 
-def is_known(encoding: bytes) -> bool:
-    """Whether messages so encoded can be read."""
+def is_supported(encoding: bytes) -> bool:
+    """Return True if messages with this `grpc-encoding` can be decoded."""
     return encoding == IDENTITY or encoding in _WBITS
 
 
 def encoding_of(compression: grpc.Compression | None) -> bytes:
-    """`grpc-encoding` of a caller's wish."""
+    """Return the `grpc-encoding` value for a compression setting."""
     return {grpc.Compression.Gzip: GZIP, grpc.Compression.Deflate: DEFLATE}.get(compression, IDENTITY)  # type: ignore[arg-type]
 
 
 def compress(message: bytes, encoding: bytes) -> bytes:
-    """The packed form of a message."""
-    packer = zlib.compressobj(wbits=_WBITS[encoding])
-    return packer.compress(message) + packer.flush()
+    """Compress a message with the given `grpc-encoding`."""
+    compressor = zlib.compressobj(wbits=_WBITS[encoding])
+    return compressor.compress(message) + compressor.flush()
 
 
 def unpack(flag: int, message: bytes, encoding: bytes, size_max: int) -> bytes:
-    """What a message's first byte and the stream's encoding make of it. Raises `MessageRefused`."""
+    """Decompress a message if its Compressed-Flag is set.
+
+    Raises `MessageRejected` if the flag or the data is invalid, or if the result exceeds `size_max` bytes.
+    """
     if not flag:
         return message
     if flag != 1:
         raise MessageRefused(INTERNAL, f"Bad GRPC frame type 0x{flag:02x}")
     if encoding not in _WBITS:
-        raise MessageRefused(INTERNAL, "a message is compressed, but no grpc-encoding was named")
-    unpacker = zlib.decompressobj(_WBITS[encoding])
+        raise MessageRefused(INTERNAL, "received a compressed message without a grpc-encoding header")
+    decompressor = zlib.decompressobj(_WBITS[encoding])
     try:
-        unpacked = unpacker.decompress(message, size_max + 1)
+        decompressed = decompressor.decompress(message, size_max + 1)
     except zlib.error as error:
-        raise MessageRefused(INTERNAL, f"a compressed message cannot be unpacked: {error}") from error
-    if len(unpacked) > size_max:
+        raise MessageRefused(INTERNAL, f"failed to decompress a message: {error}") from error
+    if len(decompressed) > size_max:
         raise MessageRefused(
-            RESOURCE_EXHAUSTED, f"Received message larger than max (more than {size_max} bytes when unpacked)"
+            RESOURCE_EXHAUSTED, f"Received message larger than max (over {size_max} bytes when decompressed)"
         )
-    if not unpacker.eof:
-        raise MessageRefused(INTERNAL, "a compressed message is cut short")
-    return unpacked
+    if not decompressor.eof:
+        raise MessageRefused(INTERNAL, "failed to decompress a message: the data is truncated")
+    return decompressed

@@ -1,15 +1,17 @@
-"""HTTP/2 for gRPC without I/O: bytes in, calls of stream methods out; calls of stream methods in, bytes out (RFC 9113).
+"""A sans-I/O HTTP/2 connection for gRPC (RFC 9113).
 
-Owns the frames, the settings, the flow control of the connection, and who may make it work how often. Knows no sockets, no
-event loop and no clock: `receive` is told the time, `take` gives what is to be written, and `wants_output` is called when there
-is something to take. `ServerConnection` and `ClientConnection` (`roles`) say how streams begin.
+`Connection` parses and buffers frames, and handles settings, connection-level flow control and rate limits.
+It uses no socket, event loop or clock: the caller passes received bytes and the time to `receive`, and writes
+what `take_parts` returns. The subclasses `ServerConnection` and `ClientConnection` define how streams are
+opened.
 
-A peer that breaks the protocol ends its connection: GOAWAY with the reason, and every stream is told. Invariants:
+A connection error sends GOAWAY with the reason and resets every stream.
 
-- Nothing is parsed twice, and nothing is kept of a frame but the stream's partial message.
-- What we send never exceeds the peer's windows. (What it sends is checked stream by stream; the connection's window is given
-  back as its bytes arrive, so it says nothing about memory.)
-- After `closed` is set nothing is delivered and nothing is sent but what `take` still holds.
+Invariants:
+- No byte is parsed twice. After a frame is processed, only the stream's partial message remains of it.
+- Sent data never exceeds the peer's flow-control windows. Received data is checked per stream. The connection
+  window is replenished as data arrives, so it does not bound memory.
+- After `closed` is set, nothing is delivered and only the output that is already buffered is sent.
 """
 
 from __future__ import annotations
@@ -37,37 +39,55 @@ from kvwire.core.frames import (
     ProtocolError,
     read_head,
 )
-from kvwire.core.hpack import BLOCK_WORK, Field, HeaderDecoder, HeadersTooLarge
+from kvwire.core.hpack import BLOCK_WORK_SHIFT, Field, HeaderDecoder, HeadersTooLarge
 from kvwire.core.large_messages import LargeMessages
 from kvwire.core.memory_quota import MemoryQuota
-from kvwire.core.output import Output
 from kvwire.core.rate_limits import RateLimits
 from kvwire.core.scheduler import Scheduler
 from kvwire.core.stream import Stream
 
 AnyStream = TypeVar("AnyStream", bound=Stream[Any])
 PRIORITY_SIZE: Final = 5
-WORK_OF_BYTES: Final = 9
-"""Settings (512 bytes) that count as one more frame of work."""
+SETTINGS_WORK_SHIFT: Final = 9
+"""Every 2**9 bytes of a SETTINGS payload count as one more unit of work."""
+ZERO_COPY_BYTES_MIN: Final = 4 * limits.KIB
+"""Smaller DATA payloads are copied, which is cheaper than writing them as a separate buffer."""
 
 
-class Connection(Output, Generic[AnyStream]):
-    """One connection, of either role."""
+def _noop() -> None:
+    return None
+
+
+class Connection(Generic[AnyStream]):
+    """The state of an HTTP/2 connection that is common to the client and the server."""
 
     def __init__(
-        self, memory: MemoryQuota, metadata_size_max: int, announced: tuple[tuple[int, int], ...]
+        self, memory: MemoryQuota, metadata_size_max: int, role_settings: tuple[tuple[int, int], ...]
     ) -> None:
-        """`announced`: settings of the role, beside those that are always the same."""
-        super().__init__()
+        """Create a connection. `role_settings` follow the common ones in the first SETTINGS frame."""
+        self.on_output_ready: Callable[[], None] = _noop
+        """Called when the output buffer stops being empty."""
+        self.on_output_full: Callable[[], None] = _noop
+        """Called when the output buffer is so large that it must be written immediately."""
+        self.is_writable = True
+        """False while the transport applies backpressure. No DATA frames are sent then."""
+        self.has_sent = False
+        """True if HEADERS or DATA were sent since the server last received a PING."""
+        self.frame_size_max = limits.FRAME_SIZE_BYTES_MAX
+        """The largest frame payload to send to the peer, in bytes."""
+        self._out: list[bytes | memoryview] = []
+        self._out_size = 0
+        self._has_views = False
+        self._table_size_sent = False
         self.streams: dict[int, AnyStream] = {}
         self.closed: str | None = None
-        """Why the connection carries nothing any more."""
+        """The reason why the connection was closed, or None while it is open."""
         self.broken: str | None = None
-        """What the peer did wrong, where that is why it is closed."""
-        self.is_settled = False
-        """Whether the peer's first SETTINGS have come."""
+        """The peer's protocol or limit violation, if one closed the connection."""
+        self.settings_received = False
+        """True once the peer's first SETTINGS frame has arrived."""
         self.held = 0
-        self.holds_nothing = False
+        self.quota_released = False
         self.memory = memory
         self._metadata_size_max = metadata_size_max
         self._decoder = HeaderDecoder(metadata_size_max, self._read_fields)
@@ -77,23 +97,23 @@ class Connection(Output, Generic[AnyStream]):
         self._frame_began: float | None = None
         self._block_began = 0.0
         self.work = 0
-        """Frames and messages looked at in this turn."""
+        """The number of frames and messages processed in this loop iteration."""
         self.has_more = False
-        """Whether `resume` should follow, once the other connections have had their turn."""
+        """True if input is left over. The caller must call `resume` in a later loop iteration."""
         self.send_window = frames.WINDOW_DEFAULT
         self.peer_stream_window = frames.WINDOW_DEFAULT
         self.peer_streams_max = frames.STREAM_ID_MAX
         self.last_stream = 0
-        """Highest stream id that the peer has opened."""
+        """The highest stream id that the peer has opened."""
         self.goaway_sent: int | None = None
-        self._unreturned = 0
+        self._consumed_window = 0
         self.large_messages = LargeMessages()
         self.scheduler = Scheduler(self)
         self.postponed: dict[Stream[Any], None] = {}
-        """Streams with messages that came and were not looked at yet."""
+        """The streams whose received messages were deferred to a later loop iteration."""
         self.rate_limits = RateLimits()
         self.received_at = 0.0
-        """When bytes came last."""
+        """The monotonic time at which bytes were last received, in seconds."""
         self._handlers: dict[int, Callable[[int, int, bytes], None]] = {
             frames.PRIORITY: self._on_priority,
             RST_STREAM: self._on_reset,
@@ -104,25 +124,25 @@ class Connection(Output, Generic[AnyStream]):
             WINDOW_UPDATE: self._on_window_update,
             CONTINUATION: self._on_continuation,
         }
-        self._begin(announced)
+        self._begin(role_settings)
 
-    def _begin(self, announced: tuple[tuple[int, int], ...]) -> None:
+    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
         first = (
             (frames.HEADER_TABLE_SIZE, 0),
             (frames.INITIAL_WINDOW_SIZE, limits.STREAM_WINDOW_BYTES),
             (frames.MAX_HEADER_LIST_SIZE, self._metadata_size_max),
-            *announced,
+            *role_settings,
         )
         credit = limits.CONNECTION_WINDOW_BYTES - frames.WINDOW_DEFAULT
         self.put(frames.settings(first) + frames.window_update(0, credit))
 
-    # ---- what the roles do -------------------------------------------------------------------------------------------
+    # ---- hooks for the client and server subclasses --------------------------------------------------------
 
-    def _read_fields(self, fields: list[Field], begun: Any) -> Any:
-        """What the role makes of a header list, or (`begun`) of the rest of one; it has a `size` and a `malformed`."""
+    def _read_fields(self, fields: list[Field], prefix: Any) -> Any:
+        """Parse a header list. If `prefix` is given, `fields` continue that already parsed list."""
         raise NotImplementedError
 
-    def _on_headers(self, stream_id: int, made: Any, ended: bool) -> None:
+    def _on_headers(self, stream_id: int, headers: Any, ended: bool) -> None:
         raise NotImplementedError
 
     def _on_headers_too_large(self, stream_id: int, error: HeadersTooLarge, ended: bool) -> None:
@@ -132,34 +152,98 @@ class Connection(Output, Generic[AnyStream]):
         raise NotImplementedError
 
     def _is_idle(self, stream_id: int) -> bool:
-        """Whether nobody has used a stream id yet."""
+        """Return True if the stream is in the idle state, that is, not yet opened (§5.1)."""
         raise NotImplementedError
 
     def set_writable(self, is_writable: bool) -> None:
-        """The socket takes more, or it does not."""
+        """Pause or resume the sending of DATA frames, following the transport's backpressure."""
         self.is_writable = is_writable
         self.scheduler.pump()
 
-    # ---- bytes in ----------------------------------------------------------------------------------------------------
+    # ---- output --------------------------------------------------------------------------------------------
+
+    def put(self, data: bytes) -> None:
+        """Append encoded frames to the output buffer."""
+        out = self._out
+        out.append(data)
+        self._out_size += len(data)
+        if len(out) == 1:
+            self.on_output_ready()
+        elif self._out_size > limits.OUTPUT_BATCH_BYTES_MAX:
+            self.on_output_full()
+
+    def put_data(self, head: bytes, payload: memoryview) -> None:
+        """Append a frame header and its payload to the output buffer, without copying a large payload."""
+        if len(payload) < ZERO_COPY_BYTES_MIN:
+            self.put(head + payload)
+            return
+        self._has_views = True
+        self._out_size += len(payload)
+        is_first = not self._out
+        self._out += (head, payload)
+        self._out_size += len(head)
+        if is_first:
+            self.on_output_ready()
+        if self._out_size > limits.OUTPUT_BATCH_BYTES_MAX:
+            self.on_output_full()
+
+    def take(self) -> bytes:
+        """Empty the output buffer and return its contents."""
+        return b"".join(self.take_parts())
+
+    def take_parts(self) -> list[bytes | memoryview]:
+        """Empty the output buffer and return its contents, in several parts if that avoids copying."""
+        out = self._out
+        has_views = self._has_views
+        self._out = []
+        self._out_size = 0
+        self._has_views = False
+        return out if has_views or len(out) < 2 else [b"".join(out)]
+
+    @property
+    def output_size(self) -> int:
+        """The size of the output buffer in bytes."""
+        return self._out_size
+
+    def header_frames(self, stream_id: int, block: bytes, flags: int) -> bytes:
+        """Encode a header block as frames. It must be the next block that is sent.
+
+        The first block of a connection starts with a dynamic table size update to 0 (RFC 7541 §4.2).
+        """
+        if not self._table_size_sent:
+            self._table_size_sent = True
+            block = b"\x20" + block
+        self.has_sent = True
+        return frames.headers(stream_id, block, flags, self.frame_size_max)
+
+    @property
+    def is_plain(self) -> bool:
+        """True once the dynamic table size update was sent, so that blocks may bypass `header_frames`."""
+        return self._table_size_sent
+
+    # ---- input ---------------------------------------------------------------------------------------------
 
     def receive(self, data: bytes, now: float) -> None:
-        """Takes what came from the peer, at the monotonic time `now`. Never raises: a broken protocol closes the connection."""
+        """Process bytes received at the monotonic time `now`.
+
+        A protocol error closes the connection and is not raised.
+        """
         if self.closed is not None:
             return
         self.received_at = now
         self.rate_limits.tick(now)
         tail = self._tail
         if len(tail) >= HEADER_SIZE and not self.has_more:
-            cut = HEADER_SIZE + (read_head(tail, 0)[0] >> 8) - len(tail)
-            if 0 < cut < len(data):  # Only the frame that was cut is put together.
-                self._parse(tail + data[:cut], now)
+            missing = HEADER_SIZE + (read_head(tail, 0)[0] >> 8) - len(tail)
+            if 0 < missing < len(data):  # Join only the incomplete frame, to avoid copying all of `data`.
+                self._parse(tail + data[:missing], now)
                 if self.closed is None:
-                    self._parse(data, now, cut)
+                    self._parse(data, now, missing)
                 return
         self._parse(tail + data if tail else data, now)
 
     def resume(self, now: float) -> None:
-        """Goes on with what `receive` left."""
+        """Continue processing the input that `receive` left over."""
         if self.closed is None:
             self._parse(self._tail, now)
 
@@ -177,10 +261,10 @@ class Connection(Output, Generic[AnyStream]):
         if not self._tail or self.has_more:
             self._frame_began = None
         elif self._frame_began is None or len(self._tail) < len(data):
-            self._frame_began = now  # (Whoever ends frames makes progress.)
+            self._frame_began = now  # A frame was completed, so the timeout restarts.
 
     def unfinished_for(self, now: float) -> float:
-        """Seconds since the frame or the header block began that is not complete yet."""
+        """Return the seconds since the incomplete frame or header block began, or 0 if there is none."""
         began = now if self._frame_began is None else self._frame_began
         return now - min(began, self._block_began if self._block is not None else now)
 
@@ -200,7 +284,7 @@ class Connection(Output, Generic[AnyStream]):
             if size > limits.FRAME_SIZE_BYTES_MAX:
                 raise ProtocolError(
                     frames.FRAME_SIZE_ERROR,
-                    f"a frame of {size} bytes; {limits.FRAME_SIZE_BYTES_MAX} were announced",
+                    f"frame of {size} bytes exceeds SETTINGS_MAX_FRAME_SIZE ({limits.FRAME_SIZE_BYTES_MAX})",
                 )
             if end - start < size:
                 break
@@ -208,17 +292,17 @@ class Connection(Output, Generic[AnyStream]):
             position = start + size
             payload = data[start:position]
             if self._block is not None and (kind != CONTINUATION or stream_id != self._block[0]):
-                raise ProtocolError(frames.PROTOCOL_ERROR, "a header block is interrupted by another frame")
+                raise ProtocolError(frames.PROTOCOL_ERROR, "expected a CONTINUATION frame of the same stream")
             if kind == DATA:
-                self._unreturned += size
-                if self._unreturned >= limits.CONNECTION_WINDOW_BYTES // 4:
-                    self.put(frames.window_update(0, self._unreturned))
-                    self._unreturned = 0
+                self._consumed_window += size
+                if self._consumed_window >= limits.CONNECTION_WINDOW_BYTES // 4:
+                    self.put(frames.window_update(0, self._consumed_window))
+                    self._consumed_window = 0
                 if flags & PADDED:
                     payload = frames.without_padding(payload)
                 stream = streams.get(stream_id)
                 if stream is None:
-                    self._on_data_of_no_stream(stream_id, size)
+                    self._on_frame_without_stream(stream_id, size)
                 else:
                     if not payload and not flags & END_STREAM:
                         self.rate_limits.on_control()
@@ -227,11 +311,11 @@ class Connection(Output, Generic[AnyStream]):
                         stream.replenish()
             elif kind == HEADERS:
                 if flags & (PADDED | PRIORITY_FLAG):
-                    payload = self._bare_block(payload, flags, stream_id)
+                    payload = self._header_block_fragment(payload, flags, stream_id)
                 if flags & END_HEADERS:
-                    made = blocks.get(payload)
-                    if made is not None:
-                        self._on_headers(stream_id, made, flags & END_STREAM != 0)
+                    headers = blocks.get(payload)
+                    if headers is not None:
+                        self._on_headers(stream_id, headers, flags & END_STREAM != 0)
                     else:
                         self._on_block(stream_id, payload, flags & END_STREAM != 0)
                 else:
@@ -241,8 +325,8 @@ class Connection(Output, Generic[AnyStream]):
             else:
                 handler = self._handlers.get(kind)
                 if handler is None:
-                    self.rate_limits.on_control()  # An unknown kind means nothing (§4.1).
-                elif not self.is_settled and kind != SETTINGS:
+                    self.rate_limits.on_control()  # Unknown frame types are ignored (§4.1).
+                elif not self.settings_received and kind != SETTINGS:
                     raise ProtocolError(frames.PROTOCOL_ERROR, "the first frame is not SETTINGS")
                 else:
                     handler(flags, stream_id, payload)
@@ -250,40 +334,40 @@ class Connection(Output, Generic[AnyStream]):
                 return
         self._tail = data[position:]
 
-    def _on_data_of_no_stream(self, stream_id: int, size: int) -> None:
+    def _on_frame_without_stream(self, stream_id: int, size: int) -> None:
         if self._is_idle(stream_id):
-            raise ProtocolError(frames.PROTOCOL_ERROR, f"data on stream {stream_id}, which nobody opened")
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"DATA or HEADERS frame on idle stream {stream_id}")
         self.rate_limits.on_late(size)
 
-    def _bare_block(self, payload: bytes, flags: int, stream_id: int) -> bytes:
+    def _header_block_fragment(self, payload: bytes, flags: int, stream_id: int) -> bytes:
         if flags & PADDED:
             payload = frames.without_padding(payload)
         if flags & PRIORITY_FLAG:
             if len(payload) < PRIORITY_SIZE:
-                raise ProtocolError(frames.FRAME_SIZE_ERROR, "HEADERS with half a priority")
+                raise ProtocolError(frames.FRAME_SIZE_ERROR, "HEADERS frame with truncated priority fields")
             if int.from_bytes(payload[:4], "big") & frames.STREAM_ID_MAX == stream_id:
                 raise ProtocolError(frames.PROTOCOL_ERROR, f"stream {stream_id} depends on itself")
             payload = payload[PRIORITY_SIZE:]
         return payload
 
     def _on_block(self, stream_id: int, block: bytes, ended: bool) -> None:
-        if not self.is_settled:
+        if not self.settings_received:
             raise ProtocolError(frames.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         try:
-            made, cost = self._decoder.read(block)
+            headers, cost = self._decoder.read(block)
         except HeadersTooLarge as error:
-            self.work += len(block) >> BLOCK_WORK
+            self.work += len(block) >> BLOCK_WORK_SHIFT
             self._on_headers_too_large(stream_id, error, ended)
             return
         self.work += cost
-        self._on_headers(stream_id, made, ended)
+        self._on_headers(stream_id, headers, ended)
 
-    # ---- control frames ----------------------------------------------------------------------------------------------
+    # ---- control frames ------------------------------------------------------------------------------------
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_control()
         if self._block is None:
-            raise ProtocolError(frames.PROTOCOL_ERROR, "CONTINUATION of no header block")
+            raise ProtocolError(frames.PROTOCOL_ERROR, "CONTINUATION frame without a preceding HEADERS frame")
         block = self._block[1]
         block += payload
         self.hold(len(payload))
@@ -291,7 +375,7 @@ class Connection(Output, Generic[AnyStream]):
             return
         if len(block) > self._block_size_max:
             raise ProtocolError(
-                frames.ENHANCE_YOUR_CALM, f"a header block above {self._block_size_max} bytes", "metadata"
+                frames.ENHANCE_YOUR_CALM, f"header block exceeds {self._block_size_max} bytes", "metadata"
             )
         if flags & END_HEADERS:
             _, _, ended = self._block
@@ -302,20 +386,20 @@ class Connection(Output, Generic[AnyStream]):
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_control()
         if not stream_id:
-            raise ProtocolError(frames.PROTOCOL_ERROR, "PRIORITY of the connection")
+            raise ProtocolError(frames.PROTOCOL_ERROR, "PRIORITY frame on stream 0")
         if len(payload) != PRIORITY_SIZE:
-            raise ProtocolError(frames.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+            raise ProtocolError(frames.FRAME_SIZE_ERROR, f"PRIORITY frame with invalid length {len(payload)}")
 
     def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:
-        raise ProtocolError(frames.PROTOCOL_ERROR, "PUSH_PROMISE, which nobody may send here")
+        raise ProtocolError(frames.PROTOCOL_ERROR, "PUSH_PROMISE frame, but server push is disabled")
 
     def _on_reset(self, flags: int, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ProtocolError(frames.FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
-        if self._is_idle(stream_id):
             raise ProtocolError(
-                frames.PROTOCOL_ERROR, f"RST_STREAM of stream {stream_id}, which nobody opened"
+                frames.FRAME_SIZE_ERROR, f"RST_STREAM frame with invalid length {len(payload)}"
             )
+        if self._is_idle(stream_id):
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"RST_STREAM frame on idle stream {stream_id}")
         stream = self.streams.get(stream_id)
         if stream is None:
             self.rate_limits.on_late()
@@ -327,145 +411,153 @@ class Connection(Output, Generic[AnyStream]):
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_settings()
         if stream_id:
-            raise ProtocolError(frames.PROTOCOL_ERROR, "SETTINGS of a stream")
+            raise ProtocolError(
+                frames.PROTOCOL_ERROR, f"SETTINGS frame on stream {stream_id}, expected stream 0"
+            )
         if flags & ACK:
             if payload:
-                raise ProtocolError(frames.FRAME_SIZE_ERROR, "an acknowledgement of SETTINGS with a payload")
+                raise ProtocolError(frames.FRAME_SIZE_ERROR, "SETTINGS acknowledgment with a payload")
             self._decoder.forget_table()
             return
         if len(payload) % 6:
-            raise ProtocolError(frames.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
-        for key, value in dict(frames.read_settings(payload)).items():  # The last word on each counts.
+            raise ProtocolError(frames.FRAME_SIZE_ERROR, f"SETTINGS frame with invalid length {len(payload)}")
+        for key, value in dict(frames.read_settings(payload)).items():  # The last value of a setting wins.
             if key == frames.INITIAL_WINDOW_SIZE:
                 self._set_stream_window(value)
             elif key == frames.MAX_FRAME_SIZE:
                 if not 16_384 <= value <= 16_777_215:
-                    raise ProtocolError(frames.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE of {value}")
+                    raise ProtocolError(frames.PROTOCOL_ERROR, f"invalid SETTINGS_MAX_FRAME_SIZE {value}")
                 self.frame_size_max = min(value, limits.SENT_FRAME_SIZE_BYTES_MAX)
             elif key == frames.MAX_CONCURRENT_STREAMS:
                 self.peer_streams_max = value
             elif key == frames.ENABLE_PUSH and value > 1:
-                raise ProtocolError(frames.PROTOCOL_ERROR, f"SETTINGS_ENABLE_PUSH of {value}")
-        self.is_settled = True
+                raise ProtocolError(frames.PROTOCOL_ERROR, f"invalid SETTINGS_ENABLE_PUSH {value}")
+        self.settings_received = True
         self.put(frames.frame(SETTINGS, ACK, 0))
-        self.work += len(payload) >> WORK_OF_BYTES
+        self.work += len(payload) >> SETTINGS_WORK_SHIFT
         self.scheduler.pump()
 
     def _set_stream_window(self, size: int) -> None:
         if size > frames.WINDOW_MAX:
-            raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE of {size}")
+            raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"invalid SETTINGS_INITIAL_WINDOW_SIZE {size}")
         self.work += len(self.streams)
         change = size - self.peer_stream_window
         self.peer_stream_window = size
         for stream in self.streams.values():
-            stream.send_window += change  # It may become negative (§6.9.2).
+            stream.send_window += change  # The window may become negative (§6.9.2).
             if stream.send_window > frames.WINDOW_MAX:
-                raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"the window of stream {stream.id} overflows")
+                raise ProtocolError(
+                    frames.FLOW_CONTROL_ERROR, f"flow-control window of stream {stream.id} overflows"
+                )
             if stream.is_blocked:
                 self.scheduler.add(stream)
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_control()
         if stream_id:
-            raise ProtocolError(frames.PROTOCOL_ERROR, "PING of a stream")
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"PING frame on stream {stream_id}, expected stream 0")
         if len(payload) != 8:
-            raise ProtocolError(frames.FRAME_SIZE_ERROR, "PING of a wrong size")
-        if not flags & ACK:  # (An answer says that the peer lives, as anything else does.)
-            self._on_pinged()
+            raise ProtocolError(frames.FRAME_SIZE_ERROR, f"PING frame with invalid length {len(payload)}")
+        if not flags & ACK:  # An ACK needs no handling, because any received byte satisfies the keepalive.
+            self._on_ping_request()
             self.put(frames.frame(PING, ACK, 0, payload))
 
-    def _on_pinged(self) -> None:
-        """A peer asks whether we live: the role may count how often."""
+    def _on_ping_request(self) -> None:
+        """Handle a PING from the peer. The server overrides this to enforce its keepalive policy."""
 
     def ping(self, payload: bytes) -> None:
-        """Asks whether the peer lives: anything that it sends is an answer. `payload`: 8 bytes."""
+        """Send a PING frame with an 8-byte `payload`."""
         self.put(frames.frame(PING, 0, 0, payload))
 
-    # ---- flow control ------------------------------------------------------------------------------------------------
+    # ---- flow control --------------------------------------------------------------------------------------
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_window_update()
         if len(payload) != 4:
-            raise ProtocolError(frames.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+            raise ProtocolError(
+                frames.FRAME_SIZE_ERROR, f"WINDOW_UPDATE frame with invalid length {len(payload)}"
+            )
         increment = frames.read_word(payload) & frames.WINDOW_MAX
         if not stream_id:
             self.send_window += increment
             if not increment:
-                raise ProtocolError(frames.PROTOCOL_ERROR, "WINDOW_UPDATE of nothing")
+                raise ProtocolError(frames.PROTOCOL_ERROR, "WINDOW_UPDATE frame with an increment of 0")
             if self.send_window > frames.WINDOW_MAX:
-                raise ProtocolError(frames.FLOW_CONTROL_ERROR, "the connection's window overflows")
+                raise ProtocolError(
+                    frames.FLOW_CONTROL_ERROR, "flow-control window of the connection overflows"
+                )
             self.scheduler.pump()
             return
         stream = self.streams.get(stream_id)
         if stream is None:
             if self._is_idle(stream_id):
-                raise ProtocolError(
-                    frames.PROTOCOL_ERROR, f"WINDOW_UPDATE of stream {stream_id}, which nobody opened"
-                )
+                raise ProtocolError(frames.PROTOCOL_ERROR, f"WINDOW_UPDATE frame on idle stream {stream_id}")
             return
         stream.send_window += increment
         if not increment or stream.send_window > frames.WINDOW_MAX:
             code = frames.FLOW_CONTROL_ERROR if increment else frames.PROTOCOL_ERROR
-            self.refuse(stream_id, code, "the peer sent a senseless WINDOW_UPDATE")
+            self.refuse(stream_id, code, f"the peer sent a WINDOW_UPDATE with invalid increment {increment}")
         elif stream.is_blocked:
             self.pump(stream)
 
     def pump(self, stream: Stream[Any]) -> None:
-        """Sends what a stream holds back, as far as it gets, in turn with the others."""
+        """Schedule a stream's queued data, and send as much as flow control allows."""
         self.scheduler.add(stream)
         self.scheduler.pump()
 
     def hold(self, size: int) -> None:
-        """So many bytes more (negative: less) are kept for the peer."""
-        if self.holds_nothing:
+        """Charge `size` buffered bytes to this connection's memory quota. A negative size releases them."""
+        if self.quota_released:
             return
         self.held += size
         self.memory.add(size)
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- closing -------------------------------------------------------------------------------------------
 
     def forget(self, stream: Any) -> None:
-        """A stream is closed."""
+        """Remove a closed stream, and tolerate the frames that the peer may still have in flight for it."""
         self.streams.pop(stream.id, None)
         if stream.remote_ended and stream.local_ended:
-            return  # Nothing of it is on its way.
+            return  # Both sides have ended the stream, so no frames are in flight.
         self.rate_limits.expect_late(0 if stream.remote_ended else stream.receive_window)
 
-    def refuse(self, stream_id: int, code: int, why: str) -> None:
-        """Ends a stream for a fault of the peer's; too many of them end the connection. Raises `ProtocolError`."""
+    def refuse(self, stream_id: int, code: int, reason: str) -> None:
+        """Reset a stream because of a stream error by the peer (§5.4.2).
+
+        Raises `ProtocolError` if the peer causes too many resets.
+        """
         self.put(frames.rst_stream(stream_id, code))
         stream = self.streams.get(stream_id)
         if stream is not None:
-            stream.on_reset(code, why)
+            stream.on_reset(code, reason)
         else:
             self.rate_limits.expect_late(limits.STREAM_WINDOW_BYTES)
         self.rate_limits.on_reset()
 
     def fail(self, code: int, message: str, limit: str = "") -> None:
-        """The peer is told why, and the connection is over; `limit`: of `limits.COUNTED`, where it passed one."""
+        """Send GOAWAY and close the connection. `limit` names the exceeded limit, if there is one."""
         if self.closed is None:
             self.broken = message
-            last = (
-                self.last_stream if self.goaway_sent is None else self.goaway_sent
-            )  # Never more than was said before.
+            # The last stream id must not increase from one GOAWAY to the next (§6.8).
+            last = self.last_stream if self.goaway_sent is None else self.goaway_sent
             self.put(frames.goaway(last, code, message.encode()[:256]))
             self.lose(message)
 
-    def give_up(self, why: str) -> None:
-        """Ends a connection that asks for too much."""
-        self.fail(frames.ENHANCE_YOUR_CALM, why, "memory")
+    def give_up(self, reason: str) -> None:
+        """Close the connection because it uses too much of the memory quota."""
+        self.fail(frames.ENHANCE_YOUR_CALM, reason, "memory")
 
-    def lose(self, why: str) -> None:
-        """The connection is over: every stream is told."""
+    def lose(self, reason: str) -> None:
+        """Mark the connection as closed, reset every stream and release the buffers."""
         if self.closed is not None:
             return
-        self.closed = why
+        self.closed = reason
         for stream in list(self.streams.values()):
-            stream.on_reset(None, why)
+            stream.on_reset(None, reason)
         self._tail = b""
         self._block = None
         self.has_more = False
         self._decoder.clear_caches()
         self.hold(-self.held)
-        self.holds_nothing = True
-        self.wants_output()
+        self.quota_released = True
+        self.on_output_ready()

@@ -1,4 +1,7 @@
-"""TLS: contexts from PEM texts, with HTTP/2 by ALPN. grpcio's credentials are opaque, so these are our own, equally called."""
+"""TLS credentials for servers and channels, built from PEM data, with ALPN for HTTP/2.
+
+grpcio's credential objects are opaque, so kvwire has its own, with factory functions of the same names.
+"""
 
 from __future__ import annotations
 
@@ -17,27 +20,35 @@ _ALTERNATIVES = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", 
 
 
 class ServerCredentials:
-    """What a server's secure port needs. A connection gets the `context` of its moment, so another may be set at any time."""
+    """The TLS configuration of a server port.
+
+    Each new connection reads `context`, so assigning a new context rotates the certificates.
+
+    Args:
+        context: The TLS context. With None, all connections are plaintext.
+        takes_plain: Also accept plaintext connections, which are recognized by their first byte.
+    """
 
     def __init__(self, context: ssl.SSLContext | None, takes_plain: bool = False) -> None:
-        """`takes_plain`: also connections without TLS, told apart by their first byte. Without a context all are such."""
         self.context = context
         self.takes_plain = takes_plain
 
 
 class ChannelCredentials:
-    """What a secure channel needs: an `ssl.SSLContext`."""
+    """The TLS configuration of a client channel."""
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.context = context
         self.check_chain: Callable[[Sequence[bytes]], None] | None = None
-        """Receives the server's verified chain in DER, its own certificate first, and raises OSError to reject it."""
+        """An extra check of the server's verified chain, in DER and leaf first. Raises OSError to reject it.
+        """
 
     def check_server(self, tls: ssl.SSLObject | ssl.SSLSocket) -> None:
         """Apply `check_chain` to a completed handshake. Raises OSError if it rejects the server."""
         if self.check_chain is not None:
-            chain = tls._sslobj.get_verified_chain()  # type: ignore[union-attr]  # It is public only from Python 3.13 on.
-            self.check_chain([ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in chain])
+            # `get_verified_chain` is public only from Python 3.13 on.
+            chain = tls._sslobj.get_verified_chain()  # type: ignore[union-attr]
+            self.check_chain([ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain])
 
 
 def ssl_server_credentials(
@@ -45,7 +56,20 @@ def ssl_server_credentials(
     root_certificates: bytes | None = None,
     require_client_auth: bool = False,
 ) -> ServerCredentials:
-    """As `grpc.ssl_server_credentials`. Raises ValueError for arguments that do not go together."""
+    """Create server credentials, like `grpc.ssl_server_credentials`.
+
+    Args:
+        private_key_certificate_chain_pairs: Pairs of a private key and its certificate chain, in PEM.
+        root_certificates: The PEM certificates of the authorities that sign client certificates.
+        require_client_auth: Reject clients that have no valid certificate.
+
+    Returns:
+        Credentials for `Server.add_secure_port`.
+
+    Raises:
+        ValueError: There is no key pair, `require_client_auth` is set without `root_certificates`, or the PEM
+            data is invalid.
+    """
     if not private_key_certificate_chain_pairs:
         raise ValueError("At least one private key-certificate chain pair is required!")
     if require_client_auth and root_certificates is None:
@@ -56,9 +80,8 @@ def ssl_server_credentials(
         _load(context, key, chain)
     if root_certificates is not None:
         context.load_verify_locations(cadata=certificates_pem(root_certificates).decode())
-        context.verify_mode = (
-            ssl.CERT_REQUIRED if require_client_auth else ssl.CERT_NONE
-        )  # (As grpcio: nobody is asked in vain.)
+        # As in grpcio, a client certificate is requested only if it is required.
+        context.verify_mode = ssl.CERT_REQUIRED if require_client_auth else ssl.CERT_NONE
     return ServerCredentials(context)
 
 
@@ -67,7 +90,16 @@ def ssl_channel_credentials(
     private_key: bytes | None = None,
     certificate_chain: bytes | None = None,
 ) -> ChannelCredentials:
-    """As `grpc.ssl_channel_credentials`; without roots, the system's."""
+    """Create channel credentials, like `grpc.ssl_channel_credentials`.
+
+    Args:
+        root_certificates: The PEM certificates of the trusted authorities. Defaults to those of the system.
+        private_key: The client's private key in PEM, for mutual TLS.
+        certificate_chain: The client's certificate chain in PEM, for mutual TLS.
+
+    Returns:
+        Credentials for `secure_channel`.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _harden(context)
     if root_certificates is None:
@@ -80,24 +112,26 @@ def ssl_channel_credentials(
 
 
 def auth_context(transport: asyncio.BaseTransport) -> dict[str, list[bytes]]:
-    """What is known about the peer of a connection, under grpcio's names."""
+    """Return the security properties of a connection's peer, under the keys that grpcio uses."""
     tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if tls is None:
         return {"transport_security_type": [b"insecure"], "security_level": [b"TSI_SECURITY_NONE"]}
-    known = {"transport_security_type": [b"ssl"], "security_level": [b"TSI_PRIVACY_AND_INTEGRITY"]}
+    properties = {"transport_security_type": [b"ssl"], "security_level": [b"TSI_PRIVACY_AND_INTEGRITY"]}
     certificate: dict[str, Any] = tls.getpeercert() or {}
     if not certificate:
-        return known
+        return properties
     for part in certificate.get("subject", ()):
-        known.setdefault("x509_common_name", []).extend(
+        properties.setdefault("x509_common_name", []).extend(
             value.encode() for key, value in part if key == "commonName"
         )
     for kind, value in certificate.get("subjectAltName", ()):
-        known.setdefault("x509_subject_alternative_name", []).append(value.encode())
+        properties.setdefault("x509_subject_alternative_name", []).append(value.encode())
         if kind in _ALTERNATIVES:
-            known.setdefault(_ALTERNATIVES[kind], []).append(value.encode())
-    known["x509_pem_cert"] = [ssl.DER_cert_to_PEM_cert(tls.getpeercert(binary_form=True) or b"").encode()]
-    return {key: values for key, values in known.items() if values}
+            properties.setdefault(_ALTERNATIVES[kind], []).append(value.encode())
+    properties["x509_pem_cert"] = [
+        ssl.DER_cert_to_PEM_cert(tls.getpeercert(binary_form=True) or b"").encode()
+    ]
+    return {key: values for key, values in properties.items() if values}
 
 
 def _harden(context: ssl.SSLContext) -> None:
@@ -109,7 +143,10 @@ def _harden(context: ssl.SSLContext) -> None:
 
 
 def _load(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
-    """The ssl module reads keys from files only: one that nobody else can read, for as long as that takes."""
+    """Load a private key and its certificate chain into `context`.
+
+    The ssl module reads keys only from files, so this uses a short-lived file that other users cannot read.
+    """
     pair = private_key_pem(key) + certificates_pem(chain)
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         with open(os.memfd_create("pair.pem"), "wb", buffering=0) as file:

@@ -1,4 +1,4 @@
-"""HTTP/2 frames as bytes (RFC 9113 §4 and §6), and the codes of errors (§7). Knows nothing of streams or of gRPC."""
+"""Encodes and decodes HTTP/2 frames (RFC 9113 §4 and §6), and defines the error codes (§7)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ HEADER_SIZE: Final = 9
 STREAM_ID_MAX: Final = 2**31 - 1
 WINDOW_MAX: Final = 2**31 - 1
 WINDOW_DEFAULT: Final = 65_535
-"""Of a connection, and of each stream until SETTINGS say otherwise."""
+"""The initial flow-control window of a connection, and of each stream unless SETTINGS changes it."""
 
 DATA: Final = 0
 HEADERS: Final = 1
@@ -45,14 +45,12 @@ ENHANCE_YOUR_CALM: Final = 0xB
 INADEQUATE_SECURITY: Final = 0xC
 HTTP_1_1_REQUIRED: Final = 0xD
 
-(
-    HEADER_TABLE_SIZE,
-    ENABLE_PUSH,
-    MAX_CONCURRENT_STREAMS,
-    INITIAL_WINDOW_SIZE,
-    MAX_FRAME_SIZE,
-    MAX_HEADER_LIST_SIZE,
-) = range(1, 7)
+HEADER_TABLE_SIZE: Final = 0x1
+ENABLE_PUSH: Final = 0x2
+MAX_CONCURRENT_STREAMS: Final = 0x3
+INITIAL_WINDOW_SIZE: Final = 0x4
+MAX_FRAME_SIZE: Final = 0x5
+MAX_HEADER_LIST_SIZE: Final = 0x6
 
 _head = struct.Struct(">IBI")
 _goaway = struct.Struct(">II")
@@ -60,19 +58,21 @@ _setting = struct.Struct(">HI")
 _word = struct.Struct(">I")
 
 
-def word_at(data: bytes, at: int) -> int:
-    """Four bytes, the highest first. (Compiled, this is quicker than any call of the library.)"""
-    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
+def word_at(data: bytes, offset: int) -> int:
+    """Read a big-endian 32-bit integer. Under mypyc this is faster than `struct` or `int.from_bytes`."""
+    return data[offset] << 24 | data[offset + 1] << 16 | data[offset + 2] << 8 | data[offset + 3]
 
 
-def read_head(data: bytes, at: int) -> tuple[int, int, int]:
-    """(length << 8 | type, flags, stream id with its reserved bit) of the frame at an offset."""
-    return word_at(data, at), data[at + 4], word_at(data, at + 5)
+def read_head(data: bytes, offset: int) -> tuple[int, int, int]:
+    """Read a frame header as (length << 8 | type, flags, stream id including the reserved bit)."""
+    return word_at(data, offset), data[offset + 4], word_at(data, offset + 5)
 
 
 class ProtocolError(Exception):
-    """The peer broke the protocol in a way that ends the connection (RFC 9113 §5.4.1); `limit`: of `limits.COUNTED`, where it
-    passed one."""
+    """A connection error caused by the peer (RFC 9113 §5.4.1).
+
+    If the peer exceeded a limit, `limit` is its name from `limits.LIMIT_NAMES`.
+    """
 
     def __init__(self, code: int, message: str, limit: str = "") -> None:
         super().__init__(message)
@@ -82,68 +82,72 @@ class ProtocolError(Exception):
 
 
 def head(kind: int, flags: int, stream: int, size: int) -> bytes:
-    """The nine bytes before a payload of `size`."""
+    """Encode the 9-byte frame header for a payload of `size` bytes."""
     return (size << 16 | kind << 8 | flags).to_bytes(5, "big") + stream.to_bytes(4, "big")
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """A whole frame."""
+    """Encode a frame with its payload."""
     return _head.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
 def headers(stream: int, block: bytes, flags: int, size_max: int) -> bytes:
-    """A header block: HEADERS, and CONTINUATION for what a frame of `size_max` does not hold. `flags`: END_STREAM or 0."""
+    """Encode a header block as a HEADERS frame, plus CONTINUATION frames if it exceeds `size_max` bytes.
+
+    `flags` is END_STREAM or 0.
+    """
     if len(block) <= size_max:
         return head(HEADERS, flags | END_HEADERS, stream, len(block)) + block
     parts = [block[start : start + size_max] for start in range(0, len(block), size_max)]
     kinds = [HEADERS] + [CONTINUATION] * (len(parts) - 1)
-    marks = [flags] + [0] * (len(parts) - 2) + [END_HEADERS]
+    flag_list = [flags] + [0] * (len(parts) - 2) + [END_HEADERS]
     return b"".join(
-        frame(kind, mark, stream, part) for kind, mark, part in zip(kinds, marks, parts, strict=True)
+        frame(kind, part_flags, stream, part)
+        for kind, part_flags, part in zip(kinds, flag_list, parts, strict=True)
     )
 
 
 def settings(pairs: Iterable[tuple[int, int]]) -> bytes:
-    """A SETTINGS frame."""
+    """Encode a SETTINGS frame."""
     return frame(SETTINGS, 0, 0, b"".join(_setting.pack(key, value) for key, value in pairs))
 
 
 def read_settings(payload: bytes) -> Iterable[tuple[int, int]]:
-    """The pairs of a SETTINGS frame's payload, whose size is a multiple of six."""
+    """Decode the (identifier, value) pairs of a SETTINGS payload, whose length must be a multiple of 6."""
     return _setting.iter_unpack(payload)
 
 
 def window_update(stream: int, increment: int) -> bytes:
-    """Lets the peer send so many bytes more, on a stream or (0) on the connection."""
+    """Encode a WINDOW_UPDATE frame. Stream 0 stands for the connection."""
     return _head.pack(4 << 8 | WINDOW_UPDATE, 0, stream) + _word.pack(increment)
 
 
 def rst_stream(stream: int, code: int) -> bytes:
-    """Ends a stream at once."""
+    """Encode an RST_STREAM frame."""
     return _head.pack(4 << 8 | RST_STREAM, 0, stream) + _word.pack(code)
 
 
 def goaway(last_stream: int, code: int, debug: bytes = b"") -> bytes:
-    """Says that streams above `last_stream` were and will not be looked at."""
+    """Encode a GOAWAY frame, which promises that streams above `last_stream` are not processed."""
     return frame(GOAWAY, 0, 0, _goaway.pack(last_stream, code) + debug)
 
 
 def read_word(payload: bytes) -> int:
-    """The 32 bits of a WINDOW_UPDATE or an RST_STREAM."""
+    """Decode the 32-bit payload of a WINDOW_UPDATE or RST_STREAM frame."""
     word: int = _word.unpack(payload)[0]
     return word
 
 
 def check_goaway(stream_id: int, payload: bytes) -> None:
-    """Raises `ProtocolError` for a GOAWAY of a wrong form."""
+    """Raise `ProtocolError` if a GOAWAY frame is malformed."""
     if stream_id:
-        raise ProtocolError(PROTOCOL_ERROR, "GOAWAY of a stream")
+        raise ProtocolError(PROTOCOL_ERROR, f"GOAWAY frame on stream {stream_id}, expected stream 0")
     if len(payload) < 8:
-        raise ProtocolError(FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+        raise ProtocolError(FRAME_SIZE_ERROR, f"GOAWAY frame with invalid length {len(payload)}")
 
 
 def without_padding(payload: bytes) -> bytes:
-    """The payload of a padded frame. Raises `ProtocolError`."""
+    """Strip the padding from a frame payload. Raises `ProtocolError` if the pad length is invalid."""
     if not payload or payload[0] >= len(payload):
-        raise ProtocolError(PROTOCOL_ERROR, "padding that is longer than its frame")
+        raise ProtocolError(PROTOCOL_ERROR, "pad length exceeds the frame payload")
     return payload[1 : len(payload) - payload[0]]

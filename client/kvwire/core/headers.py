@@ -1,6 +1,7 @@
-"""What header lists of requests and responses say (gRPC over HTTP/2; RFC 9113 §8). They never change, and may be remembered.
+"""Parses and validates the header lists of gRPC requests and responses (RFC 9113 §8).
 
-Judges a list as a whole: malformed ones are refused by their stream, whatever they ask for.
+The parsed fields never change, so the HPACK decoder caches these objects and shares them between calls. A
+malformed header list is a stream error.
 """
 
 from __future__ import annotations
@@ -38,24 +39,26 @@ HTTP_STATUS_CODES: Final = {
     503: UNAVAILABLE,
     504: UNAVAILABLE,
 }
-"""Status of a call whose answer is not gRPC, by its HTTP status ("HTTP to gRPC Status Code Mapping"); others: UNKNOWN."""
+"""The gRPC status for a non-gRPC response ("HTTP to gRPC Status Code Mapping"). The default is UNKNOWN."""
 _GRPC: Final = re.compile(rb"application/grpc($|[+;])")
 
 
 def is_grpc(content_type: bytes) -> bool:
-    """Whether it is gRPC's own, with a format or parameters behind it, and not one that only begins so (gRPC-Web's)."""
+    """Return True for "application/grpc" with an optional subtype or parameters, but not for gRPC-Web."""
     return _GRPC.match(content_type) is not None
 
 
-def _content_length(value: bytes, before: int | None) -> int:
-    """Bytes that a `content-length` speaks of; -1, which no content has, for what is not a number, or another one
-    than before."""
+def _content_length(value: bytes, previous: int | None) -> int:
+    """Parse a `content-length` value.
+
+    Return -1, which matches no content, if the value is not a number or differs from the `previous` one.
+    """
     length = int(value) if value.isdigit() and len(value) < 20 else -1
-    return length if before in (None, length) else -1
+    return length if previous in (None, length) else -1
 
 
 class RequestHeaders:
-    """The beginning of a call, at the server."""
+    """The parsed headers of a request, as the server receives them."""
 
     __slots__ = (
         "_metadata",
@@ -64,7 +67,7 @@ class RequestHeaders:
         "content_type",
         "encoding",
         "fields",
-        "is_judged",
+        "is_validated",
         "malformed",
         "method",
         "path",
@@ -74,16 +77,16 @@ class RequestHeaders:
         "timeout_is_bad",
     )
 
-    def __init__(self, fields: list[Field], begun: RequestHeaders | None = None) -> None:
-        """`begun`: what stands before these fields; it has all of the pseudo-headers."""
+    def __init__(self, fields: list[Field], prefix: RequestHeaders | None = None) -> None:
+        """Parse `fields`. If `prefix` is given, they continue that list, which has all the pseudo-headers."""
         self.refusal: Any = None
-        self.is_judged = False  # For whoever admits requests.
+        self.is_validated = False  # The server caches its validation result in `rejection`.
         self.malformed: str | None = None
         self._metadata: tuple[Metadatum, ...] | None = None
         scheme = b""
         seen = set[bytes]()
-        is_regular = begun is not None
-        if begun is None:
+        is_regular = prefix is not None
+        if prefix is None:
             self.fields, self.size = fields, list_size(fields)
             self.method = self.path = self.content_type = self.authority = b""
             self.encoding = b"identity"
@@ -91,21 +94,21 @@ class RequestHeaders:
             self.timeout_is_bad = False
             self.content_length: int | None = None
         else:
-            self.fields, self.size = begun.fields + fields, begun.size + list_size(fields)
-            self.method = begun.method
-            self.path = begun.path
-            self.authority = begun.authority
+            self.fields, self.size = prefix.fields + fields, prefix.size + list_size(fields)
+            self.method = prefix.method
+            self.path = prefix.path
+            self.authority = prefix.authority
             scheme = b"known"
-            self.content_type = begun.content_type
-            self.encoding = begun.encoding
-            self.timeout = begun.timeout
-            self.timeout_is_bad = begun.timeout_is_bad
-            self.content_length = begun.content_length
+            self.content_type = prefix.content_type
+            self.encoding = prefix.encoding
+            self.timeout = prefix.timeout
+            self.timeout_is_bad = prefix.timeout_is_bad
+            self.content_length = prefix.content_length
         for name, value in fields:
             if name[:1] == b":":
                 if is_regular or name in seen or name not in _REQUEST_PSEUDO:
                     self.malformed = (
-                        f"pseudo-header {name.decode('latin-1')!r} is unknown, twice, or behind others"
+                        f"pseudo-header {name.decode('latin-1')!r} is unknown, repeated or out of order"
                     )
                 seen.add(name)
                 if name == b":path":
@@ -128,21 +131,21 @@ class RequestHeaders:
             elif name == b"content-length":
                 self.content_length = _content_length(value, self.content_length)
             elif name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
-                self.malformed = f"header {name.decode('latin-1')!r} does not exist in HTTP/2"
+                self.malformed = f"header {name.decode('latin-1')!r} is not allowed in HTTP/2"
         if not (self.method and self.path and scheme):
-            self.malformed = "a pseudo-header is missing"
-        self.malformed = self.malformed or _misfit(fields)
+            self.malformed = "a required pseudo-header (:method, :scheme or :path) is missing"
+        self.malformed = self.malformed or _find_invalid_field(fields)
 
     @property
     def metadata(self) -> tuple[Metadatum, ...]:
-        """The application's part."""
+        """The custom metadata, without the transport's own headers."""
         if self._metadata is None:
             self._metadata = decode_metadata(self.fields)
         return self._metadata
 
 
 class ResponseHead:
-    """Initial metadata or trailers, at the client."""
+    """The parsed initial metadata or trailers of a response, as the client receives them."""
 
     __slots__ = (
         "_metadata",
@@ -151,7 +154,7 @@ class ResponseHead:
         "encoding",
         "fields",
         "http_status",
-        "is_beginning",
+        "is_valid_initial",
         "malformed",
         "message",
         "size",
@@ -162,10 +165,10 @@ class ResponseHead:
     def __init__(self, fields: list[Field]) -> None:
         self.fields = fields
         self.size = list_size(fields)
-        self.is_beginning = False
-        """Whether it was found fit to be initial metadata."""
+        self.is_valid_initial = False
+        """True once these headers have been validated as initial metadata."""
         self.success: Any = None
-        """The status that it makes as trailers, once it has made one."""
+        """The cached OK status for these trailers, once a call has ended with them."""
         self.http_status: int | None = None
         self.status: int | None = None
         self.message = ""
@@ -188,29 +191,29 @@ class ResponseHead:
             elif name == b"content-length":
                 self.content_length = _content_length(value, self.content_length)
             elif name[:1] == b":":
-                self.malformed = f"header {name.decode('latin-1')!r} does not belong in a response"
-        self.malformed = self.malformed or _misfit(fields)
+                self.malformed = f"pseudo-header {name.decode('latin-1')!r} is not allowed in a response"
+        self.malformed = self.malformed or _find_invalid_field(fields)
 
     @property
     def is_informational(self) -> bool:
-        """Whether the response follows later (1xx)."""
+        """True for an interim (1xx) response, which the final response follows."""
         return self.http_status is not None and 100 <= self.http_status < 200
 
     @property
     def metadata(self) -> tuple[Metadatum, ...]:
-        """The application's part."""
+        """The custom metadata, without the transport's own headers."""
         if self._metadata is None:
             self._metadata = decode_metadata(self.fields)
         return self._metadata
 
 
-def _misfit(fields: Iterable[Field]) -> str | None:
-    """Why a list's values cannot be what they should be."""
+def _find_invalid_field(fields: Iterable[Field]) -> str | None:
+    """Return a description of the first invalid field name or value, or None if all are valid."""
     for name, value in fields:
         if not _NAME.fullmatch(name):
-            return f"{name.decode('latin-1')!r} is not a header's name"
+            return f"invalid header name {name.decode('latin-1')!r}"
         if _NOT_IN_VALUES.search(value):
-            return f"the value of header {name.decode('latin-1')!r} holds a line break or a NUL"
+            return f"the value of header {name.decode('latin-1')!r} contains CR, LF or NUL"
         if name.endswith(b"-bin"):
             try:
                 decode_metadata(((name, value),))

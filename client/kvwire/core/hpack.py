@@ -1,10 +1,11 @@
-"""Header blocks (HPACK, RFC 7541), with a dynamic table of size zero in both directions.
+"""HPACK header compression (RFC 7541) with a dynamic table of size zero in both directions.
 
-We announce SETTINGS_HEADER_TABLE_SIZE 0. Until the peer acknowledges that, its blocks may use the default table, and the
-`hpack` library decodes them. Afterwards each field stands alone: fields and whole blocks are remembered decoded, a plain
-literal costs two slices, and only what is Huffman-coded goes to the library. What we send never uses the table at all.
+We advertise SETTINGS_HEADER_TABLE_SIZE = 0. Until the peer acknowledges that, its blocks may use the default
+dynamic table, and the `hpack` library decodes them. After that, decoding is stateless, so fields and whole
+blocks can be cached by their bytes, and only Huffman-coded strings need the library. The encoder never uses
+the dynamic table.
 
-Limits hold before anything is built: the size of the block, the number of fields, the size of the list they expand to.
+The block size, the number of fields and the decoded list size are checked before the list is parsed.
 """
 
 from __future__ import annotations
@@ -25,13 +26,14 @@ STATIC: Final = tuple((bytes(name), bytes(value)) for name, value in HeaderTable
 _STATIC_NAMES: Final = {name: index for index, (name, _) in reversed(list(enumerate(STATIC, 1)))}
 _STATIC_FIELDS: Final = {field: index for index, field in enumerate(STATIC, 1)}
 
-BLOCK_WORK: Final = 6
-FIELDS_OF_WORK: Final = 8
-"""Bytes (64) and fields that count as one more frame of work, where they are not remembered."""
+BLOCK_WORK_SHIFT: Final = 6
+"""Every 2**6 bytes of an uncached header block count as one more unit of work."""
+FIELDS_PER_WORK_UNIT: Final = 8
+"""The number of uncached fields that count as one more unit of work."""
 
 
 class HeadersTooLarge(Exception):
-    """A header list above the limit. The block was decoded as far as the connection's state needs it."""
+    """A header list exceeds the limit. The HPACK state is intact, so only the stream has to fail."""
 
     def __init__(self, size: int) -> None:
         super().__init__(f"received metadata size exceeds limit ({size} bytes)")
@@ -39,7 +41,7 @@ class HeadersTooLarge(Exception):
 
 
 def integer(value: int, bits: int, first: int = 0) -> bytes:
-    """An integer with a prefix of so many bits (§5.1), the byte's other bits as in `first`."""
+    """Encode an integer with a `bits`-bit prefix (§5.1). `first` has the other bits of the first byte."""
     limit = (1 << bits) - 1
     if value < limit:
         return bytes((first | value,))
@@ -53,7 +55,10 @@ def integer(value: int, bits: int, first: int = 0) -> bytes:
 
 
 def encode(name: bytes, value: bytes) -> bytes:
-    """One field: from the static table where it is there, else a literal that is not indexed (§6.2.2), never Huffman-coded."""
+    """Encode a field as a static table index if possible, otherwise as a literal without indexing (§6.2.2).
+
+    Huffman coding is never used.
+    """
     index = _STATIC_FIELDS.get((name, value))
     if index is not None:
         return bytes((0x80 | index,))
@@ -64,12 +69,12 @@ def encode(name: bytes, value: bytes) -> bytes:
 
 
 def list_size(fields: list[Field]) -> int:
-    """The size of a header list as SETTINGS_MAX_HEADER_LIST_SIZE counts it."""
+    """Return the size of a header list as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
     return sum(len(name) + len(value) + 32 for name, value in fields)
 
 
 class Headers(Protocol):
-    """What the owner of a decoder makes of a header list."""
+    """A parsed header list, which the decoder can cache."""
 
     fields: list[Field]
     size: int
@@ -77,82 +82,104 @@ class Headers(Protocol):
 
 
 class HeaderDecoder:
-    """Decodes one connection's blocks, in the order of their arrival."""
+    """Decodes and caches the header blocks of one connection. Blocks must be passed in arrival order."""
 
-    __slots__ = ("_beginnings", "_fields", "_limit", "_make", "_new_at", "_sizes", "_stateful", "blocks")
+    __slots__ = (
+        "_fields",
+        "_first_miss",
+        "_limit",
+        "_parse",
+        "_prefix_sizes",
+        "_prefixes",
+        "_stateful",
+        "blocks",
+    )
 
-    def __init__(self, list_size_bytes_max: int, make: Callable[[list[Field], Any], Headers]) -> None:
-        """`make(fields, begun)`: what the owner makes of a list, or of the rest of one behind the fields of `begun`."""
+    def __init__(self, list_size_bytes_max: int, parse: Callable[[list[Field], Any], Headers]) -> None:
+        """Create a decoder. `parse(fields, prefix)` parses a list, or the rest of a list after `prefix`."""
         self._limit = list_size_bytes_max
-        self._make = make
-        # A list somewhat too large is refused by its call alone, which the library's limit would not permit.
+        self._parse = parse
+        # The library's limit is fatal to the connection. It is set higher so that a moderately oversized list
+        # fails only its call.
         self._stateful: Decoder | None = Decoder(max_header_list_size=list_size_bytes_max * 4)
         self._fields: dict[bytes, Field] = {}
-        self._beginnings: dict[bytes, Headers] = {}
-        self._sizes: list[int] = []
-        self._new_at: tuple[int, int] | None = None
-        """Of the block decoded last: bytes and fields before the first field that had not been seen; None: all had been."""
+        self._prefixes: dict[bytes, Headers] = {}
+        self._prefix_sizes: list[int] = []
+        self._first_miss: tuple[int, int] | None = None
+        """The byte offset and index of the first uncached literal in the last block, or None if it had none.
+        """
         self.blocks: dict[bytes, Headers] = {}
-        """What was made of whole blocks that came before."""
+        """The cache of parsed header lists, keyed by the encoded block."""
 
     def forget_table(self) -> None:
-        """The peer has acknowledged that the dynamic table has no size any more."""
+        """Switch to stateless decoding, once the peer has acknowledged the table size of zero."""
         self._stateful = None
 
     def clear_caches(self) -> None:
         """Free the decoded headers of a closed connection."""
         self.blocks.clear()
         self._fields.clear()
-        self._beginnings.clear()
-        self._sizes.clear()
+        self._prefixes.clear()
+        self._prefix_sizes.clear()
 
     def read(self, block: bytes) -> tuple[Headers, int]:
-        """What is made of a block that is not among `blocks`, and what that cost, in work. What it begins with may be
-        remembered, where fields differ each time (a time-out, a trace). Raises as `decode`."""
-        begun, known = self._beginning(block)
-        fields = self.decode(block[known:] if known else block, 0 if begun is None else begun.size)
-        cost = 1 + (len(block) - known >> BLOCK_WORK) + len(fields) // FIELDS_OF_WORK
-        made = self._make(fields, begun)
-        if self._stateful is None and len(block) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
-            if self._new_at is None:
-                self._remember(block, made)
-            elif begun is None and 0 < self._new_at[1] <= limits.HEADER_MEMO_FIELDS_MAX:
-                start, count = self._new_at
-                if fields[count - 1][0][:1] == b":":
-                    return made, cost  # More pseudo-headers may follow such a beginning.
-                beginning = self._make(fields[:count], None)
-                if beginning.malformed is None:
-                    self._remember_beginning(block[:start], beginning)
-        return made, cost
+        """Decode and parse a block that is not in `blocks`. Return the headers and the cost in units of work.
 
-    def _beginning(self, block: bytes) -> tuple[Headers | None, int]:
-        """What was made of the fields that a block begins with, and their size in bytes. Without a table each field stands
-        alone: bytes that were whole fields once are the same fields again."""
-        for size in self._sizes:
-            made = self._beginnings.get(block[:size])
-            if made is not None:
-                return made, size
+        If some fields change with every call, such as a timeout or a trace id, the fields before them are
+        cached as a prefix. Raises the same errors as `decode`.
+        """
+        prefix, known = self._find_prefix(block)
+        fields = self.decode(block[known:] if known else block, 0 if prefix is None else prefix.size)
+        cost = 1 + (len(block) - known >> BLOCK_WORK_SHIFT) + len(fields) // FIELDS_PER_WORK_UNIT
+        headers = self._parse(fields, prefix)
+        if self._stateful is None and len(block) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
+            if self._first_miss is None:
+                self._cache_block(block, headers)
+            elif prefix is None and 0 < self._first_miss[1] <= limits.HEADER_MEMO_FIELDS_MAX:
+                start, count = self._first_miss
+                if fields[count - 1][0][:1] == b":":
+                    return headers, cost  # More pseudo-headers may follow, so this prefix cannot be cached.
+                new_prefix = self._parse(fields[:count], None)
+                if new_prefix.malformed is None:
+                    self._cache_prefix(block[:start], new_prefix)
+        return headers, cost
+
+    def _find_prefix(self, block: bytes) -> tuple[Headers | None, int]:
+        """Return the cached headers that `block` starts with and their encoded size, or (None, 0).
+
+        Without a dynamic table, the same bytes always decode to the same fields.
+        """
+        for size in self._prefix_sizes:
+            headers = self._prefixes.get(block[:size])
+            if headers is not None:
+                return headers, size
         return None, 0
 
-    def _remember(self, block: bytes, made: Headers) -> None:
-        if len(made.fields) <= limits.HEADER_MEMO_FIELDS_MAX:
+    def _cache_block(self, block: bytes, headers: Headers) -> None:
+        if len(headers.fields) <= limits.HEADER_MEMO_FIELDS_MAX:
             if len(self.blocks) >= limits.HEADER_MEMO_ENTRIES_MAX:
                 self.blocks.clear()
-            self.blocks[block] = made
+            self.blocks[block] = headers
 
-    def _remember_beginning(self, beginning: bytes, made: Headers) -> None:
-        size = len(beginning)
-        is_full = len(self._beginnings) >= limits.HEADER_MEMO_FIELDS_MAX
-        if is_full or (size not in self._sizes and len(self._sizes) >= limits.HEADER_MEMO_BEGINNINGS_MAX):
-            self._beginnings.clear()
-            self._sizes.clear()
-        if size not in self._sizes:
-            self._sizes.append(size)
-        self._beginnings[beginning] = made
+    def _cache_prefix(self, new_prefix: bytes, headers: Headers) -> None:
+        size = len(new_prefix)
+        is_full = len(self._prefixes) >= limits.HEADER_MEMO_FIELDS_MAX
+        if is_full or (
+            size not in self._prefix_sizes and len(self._prefix_sizes) >= limits.HEADER_CACHE_PREFIX_SIZES_MAX
+        ):
+            self._prefixes.clear()
+            self._prefix_sizes.clear()
+        if size not in self._prefix_sizes:
+            self._prefix_sizes.append(size)
+        self._prefixes[new_prefix] = headers
 
     def decode(self, block: bytes, size_before: int = 0) -> list[Field]:
-        """The fields of a block, or of the rest of one, behind fields of `size_before` as SETTINGS_MAX_HEADER_LIST_SIZE counts.
-        Raises `ProtocolError` (COMPRESSION_ERROR, the connection ends), `HeadersTooLarge`."""
+        """Decode a block, or the rest of a block after fields whose list size is `size_before`.
+
+        Raises:
+            ProtocolError: The block cannot be decoded. This is a connection error (COMPRESSION_ERROR).
+            HeadersTooLarge: The list has too many bytes or fields.
+        """
         try:
             if self._stateful is not None:
                 fields = [
@@ -161,14 +188,14 @@ class HeaderDecoder:
             else:
                 fields = self._decode_stateless(block)
         except OversizedHeaderListError as error:
-            # The table may not have seen all of the block: nothing that follows can be trusted.
+            # The dynamic table may have missed part of the block, so later blocks cannot be decoded.
             raise ProtocolError(
-                COMPRESSION_ERROR, f"a header list of far more than {self._limit} bytes"
+                COMPRESSION_ERROR, f"header list far exceeds the limit of {self._limit} bytes"
             ) from error
         except (HPACKError, IndexError, ValueError) as error:
-            # (The library's words may hold addresses of this process; the peer reads ours.)
+            # The peer receives this message, and the library's text may contain memory addresses.
             raise ProtocolError(
-                COMPRESSION_ERROR, f"a header block cannot be decoded ({type(error).__name__})"
+                COMPRESSION_ERROR, f"failed to decode a header block ({type(error).__name__})"
             ) from error
         size = size_before + list_size(fields)
         if size > self._limit or len(fields) > limits.HEADER_FIELDS_MAX:
@@ -177,7 +204,7 @@ class HeaderDecoder:
 
     def _decode_stateless(self, block: bytes) -> list[Field]:
         fields: list[Field] = []
-        self._new_at = None
+        self._first_miss = None
         known = self._fields
         position = 0
         end = len(block)
@@ -192,21 +219,21 @@ class HeaderDecoder:
             elif first & 0xE0 == 0x20:
                 table_size, position = _integer(block, position, 5)
                 if table_size:
-                    raise ValueError("the dynamic table was given up")
+                    raise ValueError("dynamic table size update exceeds the limit of 0")
                 continue
             else:
                 position = _end_of_literal(block, position, 6 if first & 0x40 else 4)
                 if position > end:
-                    raise ValueError("a field is cut short")
+                    raise ValueError("truncated header field")
                 raw = block[start:position]
                 found = known.get(raw)
                 if found is not None:
                     field = found
                 else:
-                    self._new_at = self._new_at or (start, len(fields))
+                    self._first_miss = self._first_miss or (start, len(fields))
                     field = self._literal(raw, 6 if first & 0x40 else 4)
             size += len(field[0]) + len(field[1]) + 32
-            if size > size_max:  # What is referred to again and again expands a lot.
+            if size > size_max:  # Repeated indexed fields can expand a small block enormously.
                 raise HeadersTooLarge(size)
             fields.append(field)
         return fields
@@ -224,7 +251,7 @@ class HeaderDecoder:
 
 def _static(index: int) -> Field:
     if not 0 < index <= len(STATIC):
-        raise ValueError(f"no field has index {index}")
+        raise ValueError(f"invalid static table index {index}")
     return STATIC[index - 1]
 
 
@@ -234,17 +261,17 @@ def _integer(block: bytes, position: int, bits: int) -> tuple[int, int]:
     position += 1
     if value < limit:
         return value, position
-    for shift in (0, 7, 14, 21):  # At most 2^28: anything longer is an attack.
+    for shift in (0, 7, 14, 21):  # No legitimate value needs more than 28 bits.
         byte = block[position]
         position += 1
         value += (byte & 127) << shift
         if not byte & 128:
             return value, position
-    raise ValueError("an integer is too long")
+    raise ValueError("integer encoding is too long")
 
 
 def _end_of_literal(block: bytes, position: int, bits: int) -> int:
-    """Where the literal field at `position` ends."""
+    """Return the offset after the literal field that starts at `position`."""
     index, position = _integer(block, position, bits)
     if not index:
         size, position = _integer(block, position, 7)
@@ -259,6 +286,6 @@ def _string(raw: bytes, position: int, size_max: int) -> tuple[bytes, int]:
     value = raw[position : position + size]
     if is_huffman:
         if size > size_max:
-            raise ValueError("a string is longer than the whole list may be")
+            raise ValueError("Huffman-coded string exceeds the header list limit")
         value = bytes(decode_huffman(value))
     return value, position + size

@@ -1,6 +1,7 @@
-"""Messages that are larger than a stream's window: so many bytes of them may be under way on one connection.
+"""Limits the total size of incoming messages that exceed the stream window, per connection.
 
-All or nothing: a message is let in whole or waits its turn, so that two halves never wait for each other.
+A message gets flow-control credit for its whole remainder or waits in a queue. Partial grants could deadlock,
+with two half-received messages each waiting for the other's credit.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from kvwire.core.stream import Stream
 
 
 class LargeMessages:
-    """What one connection has promised to take in."""
+    """The extra flow-control credit that a connection has granted, and the streams that wait for some."""
 
     __slots__ = ("_granted", "_waiting")
 
@@ -21,8 +22,10 @@ class LargeMessages:
         self._waiting: dict[Stream[Any], None] = {}
 
     def grant(self, stream: Stream[Any]) -> bool:
-        """Lets the rest of a stream's message in, or puts the stream into the queue for that. A message larger than the whole
-        room gets in alone."""
+        """Grant credit for the rest of the stream's message, or queue the stream and return False.
+
+        A message that exceeds the whole budget is admitted when no other grant is outstanding.
+        """
         wanted = stream.missing - max(0, stream.receive_window)
         if self._granted and self._granted + wanted > limits.LARGE_MESSAGES_SIZE_BYTES_MAX:
             self._waiting[stream] = None
@@ -32,7 +35,7 @@ class LargeMessages:
         return True
 
     def give_back(self, size: int) -> None:
-        """A large message is here, or given up: the next ones may come."""
+        """Release the credit of a completed or abandoned message, and admit waiting streams."""
         self._granted -= size
         while self._waiting:
             stream = next(iter(self._waiting))
@@ -42,5 +45,5 @@ class LargeMessages:
                 return
 
     def forget(self, stream: Stream[Any]) -> None:
-        """A stream is closed."""
+        """Remove a closed stream from the queue."""
         self._waiting.pop(stream, None)

@@ -1,8 +1,9 @@
-"""Every bound of the transport, in one place: what a peer may make us hold, and how often it may make us work.
+"""The transport's limits on the memory, work and time that a peer can consume.
 
-Two kinds of bounds. What is announced (SETTINGS, windows) a well-behaved peer keeps by itself; whoever breaks it has made a
-protocol error. What is not announced (`…_PER_SECOND_MAX`, `…_BUFFERED_…`) is far above what any client needs; whoever passes it
-loses its connection (ENHANCE_YOUR_CALM), and nobody else notices.
+Advertised limits (SETTINGS and flow-control windows) are known to the peer, so exceeding one is a protocol
+error. The other limits, such as `*_PER_SECOND_MAX` and `BUFFERED_BYTES_MAX`, are far above what a normal
+client needs. A peer that exceeds one loses its connection with ENHANCE_YOUR_CALM, and other connections are
+not affected.
 """
 
 from __future__ import annotations
@@ -13,111 +14,138 @@ KIB: Final = 1024
 MIB: Final = 1024 * 1024
 
 COUNTED: Final = (
-    *("calls", "connections", "memory", "message_size", "metadata", "streams"),
-    *("control_frames", "pings", "resets", "settings", "window_updates"),
-    *("frame_time", "handshake_time", "unread_output"),
+    "calls",
+    "connections",
+    "memory",
+    "message_size",
+    "metadata",
+    "streams",
+    "control_frames",
+    "pings",
+    "resets",
+    "settings",
+    "window_updates",
+    "frame_time",
+    "handshake_time",
+    "unread_output",
 )
-"""Names of the limits that a server counts refusals by (`Server.refusals`): what asks for too much, comes too often, or takes
-too long."""
+"""The names of the size, rate and time limits under which `Server.refusals` counts violations."""
 
-# ---- frames and headers -----------------------------------------------------------------------------------------------
+# ---- frames and headers ------------------------------------------------------------------------------------
 
 FRAME_SIZE_BYTES_MAX: Final = 16 * KIB
-"""Payload of a frame that we accept, and announce: the least that RFC 9113 permits. Larger messages come in several."""
+"""The largest frame payload that we accept. This is the smallest value that RFC 9113 allows."""
 SENT_FRAME_SIZE_BYTES_MAX: Final = 64 * KIB
-"""Payload of a frame that we send, where the peer permits it. Larger ones would let one message hold all others up."""
+"""The largest frame payload that we send, if the peer allows it. Larger frames would delay other streams."""
 METADATA_SIZE_BYTES_MAX: Final = 16 * KIB
-"""Names, values and 32 bytes for each pair of one header list (RFC 9113 §6.5.2), unless `grpc.max_metadata_size` says more."""
+"""The default of `grpc.max_metadata_size`: names, values and 32 bytes per field (RFC 9113 §6.5.2)."""
 HEADER_BLOCK_SIZE_BYTES_MAX: Final = 256 * KIB
-"""Of a header block as it comes. A call whose metadata are above their limit fails alone; above this, its connection ends."""
+"""The size of an encoded header block above which the whole connection fails, not only the call."""
 DETAILS_SIZE_BYTES_MAX: Final = 4 * KIB
-"""Of the words beside a status that we send: they must not make the trailers too large to be read."""
+"""Outgoing status details are truncated to this length, so that the peer can still accept the trailers."""
 HEADER_FIELDS_MAX: Final = 512
-"""Fields of one header list."""
+"""The number of fields in one header list."""
 HEADER_MEMO_ENTRIES_MAX: Final = 128
 HEADER_MEMO_ENTRY_SIZE_BYTES_MAX: Final = 512
 HEADER_MEMO_FIELDS_MAX: Final = 32
-HEADER_MEMO_BEGINNINGS_MAX: Final = 8
-"""Header blocks (of so many fields), beginnings of blocks (of so many lengths) and fields that a connection remembers decoded.
-A memo of each connection: nobody can fill another's."""
+HEADER_CACHE_PREFIX_SIZES_MAX: Final = 8
+"""The bounds of the HPACK caches: entries, bytes per entry, fields per entry, and distinct prefix lengths.
 
-# ---- streams and messages ---------------------------------------------------------------------------------------------
+Each connection has its own caches, so one peer cannot evict the entries of another.
+"""
+
+# ---- streams and messages ----------------------------------------------------------------------------------
 
 MESSAGE_SIZE_BYTES_MAX: Final = 4 * MIB
-"""Of a received message, unless `grpc.max_receive_message_length` says otherwise. Checked before the message is buffered."""
+"""The default of `grpc.max_receive_message_length`. It is checked before the message is buffered."""
 UNLIMITED_MESSAGE_BYTES: Final = 2**31 - 2**20
-"""Of a received message where the limit was given up: what a window can let in."""
+"""The receive limit when the option is set to unlimited. It fits into the largest flow-control window."""
 STREAMS_MAX: Final = 1_024
-"""Calls at once on one connection, unless `grpc.max_concurrent_streams` says otherwise; clients queue what is beyond."""
+"""The default of `grpc.max_concurrent_streams`. Clients queue any further calls."""
 STREAM_WINDOW_BYTES: Final = 256 * KIB
-"""What one stream may have unread here. A message that is larger is let in whole when the connection has room (below)."""
+"""The flow-control window of a stream. `LargeMessages` grants extra credit for larger messages."""
 CONNECTION_WINDOW_BYTES: Final = 4 * MIB
-"""Of a connection; given back on arrival, so that a stream which nobody reads holds up no other."""
+"""The flow-control window of a connection. It is replenished on receipt, so a stalled stream blocks no other.
+"""
 LARGE_MESSAGES_SIZE_BYTES_MAX: Final = 64 * MIB
-"""Messages above the stream window that may be under way to us on one connection, together; the next ones wait their turn."""
+"""The total extra credit for large incoming messages on one connection. Further messages wait."""
 
-# ---- memory -----------------------------------------------------------------------------------------------------------
+# ---- memory ------------------------------------------------------------------------------------------------
 
 WRITE_BUFFER_BYTES_MAX: Final = 256 * KIB
-"""Bytes in the socket's user-space buffer above which a connection sends no more DATA until the peer reads."""
+"""The transport's high-water mark. Above it, a connection sends no DATA until the peer reads."""
 OUTPUT_BATCH_BYTES_MAX: Final = 256 * KIB
-"""Output gathered in one turn of the event loop before it is written at once."""
+"""Output above this size is written immediately, instead of at the end of the loop iteration."""
 CONTROL_OUTPUT_BYTES_MAX: Final = 1 * MIB
-"""Answers to control frames, headers and trailers that may wait for a peer that does not read."""
+"""The unwritten output, including control frames and headers, above which the connection is aborted."""
 BUFFERED_BYTES_MAX: Final = 1024 * MIB
-"""What all connections of a server hold for their peers, in and out. Beyond it the connection that holds most is closed."""
+"""The memory quota of a server for input and output. Above it, the connection that uses the most is closed.
+"""
 MESSAGE_OVERHEAD_BYTES: Final = 64
-"""What a message counts for beyond its own size: tiny ones cost more than they contain."""
+"""The memory charged per message in addition to its size, so that tiny messages are not undercounted."""
 CALL_OVERHEAD_BYTES: Final = 8 * KIB
-"""What a call counts for while it is open, beyond its metadata (three times their size: as objects they are larger)."""
+"""The memory charged per open call. Three times its metadata size is added, for the decoded objects."""
 RETRY_BUFFER_BYTES_MAX: Final = 256 * KIB
-"""Requests of a stream that a client keeps, so that they can be sent again to another server when the first one goes away
-without a look at them."""
+"""The size of streamed requests that a client buffers for a transparent retry."""
 
-# ---- frequency --------------------------------------------------------------------------------------------------------
+# ---- rates and work budgets --------------------------------------------------------------------------------
 
 WORK_PER_TURN_MAX: Final = 64
-READ_PER_TURN_BYTES_MAX: Final = 64 * KIB
-"""Frames and messages, and bytes, of one connection that are looked at before the other connections get their turn: two or
-three milliseconds of work. As many messages are read from or written to one stream before others get theirs."""
-WRITTEN_PER_TURN_BYTES_MAX: Final = 512 * KIB
-"""Bytes that one connection sends, of what waited for a window or the socket, before others get their turn."""
+"""The frames and messages of one connection that are processed before it yields: 2 to 3 ms of work.
+
+A task that reads or writes a stream also yields after this many messages.
+"""
+READ_PER_ITERATION_BYTES_MAX: Final = 64 * KIB
+"""After a read above this size, the connection pauses reading for one loop iteration."""
+WRITTEN_PER_ITERATION_BYTES_MAX: Final = 512 * KIB
+"""The queued data that one connection sends before it yields to the event loop."""
 CONTROL_FRAMES_PER_SECOND_MAX: Final = 2_000
-"""PING, PRIORITY, CONTINUATION, empty DATA and unknown frames, of one connection."""
+"""The rate of PING, PRIORITY, CONTINUATION, empty DATA and unknown frames on one connection."""
 SETTINGS_PER_SECOND_MAX: Final = 100
-"""Each may touch every stream; no peer sends more than a few in its life."""
+"""The rate of SETTINGS frames. Each can affect every stream, and a normal peer sends only a few in total."""
 LATE_FRAME_BYTES: Final = 16
+"""The size charged for a frame without data that arrives on a closed stream."""
 LATE_BYTES_MAX: Final = 16 * MIB
-"""A stream that we close may still receive what its window permits, and a frame that ends it (which counts as so many bytes).
-So much is expected at most; beyond, frames of closed streams count as control frames."""
+"""The largest allowance for frames that were in flight when their streams were closed.
+
+Each closed stream adds its remaining window and one final frame. Frames beyond the allowance count as control
+frames.
+"""
 WINDOW_UPDATES_PER_SECOND_MAX: Final = 200_000
-"""grpcio's client sends two for each call that it makes, and there may be tens of thousands of calls."""
+"""The rate of WINDOW_UPDATE frames. grpcio's client sends two per call, at tens of thousands of calls."""
 RESET_SECONDS_MIN: Final = 0.05
+"""The peer's reset of a call that is older than this is not counted, because it is usually a deadline."""
 RESETS_PER_SECOND_MAX: Final = 2_000
-"""Calls that the peer ended by RST_STREAM before they were answered (CVE-2023-44487, "rapid reset"), or made us end by a fault
-of its own (CVE-2025-8671, "MadeYouReset"). Calls that have lived for a while do not count: their deadlines passed."""
+"""The rate of stream resets on one connection.
 
-# ---- time and number --------------------------------------------------------------------------------------------------
+This counts calls that the peer resets before the response (CVE-2023-44487, "Rapid Reset"), and stream errors
+that it provokes (CVE-2025-8671, "MadeYouReset").
+"""
 
-ACCEPTED_PER_TURN_MAX: Final = 64
-"""Connections that a server takes in one turn of the event loop."""
+# ---- connection counts and timeouts ------------------------------------------------------------------------
+
+ACCEPTED_PER_ITERATION_MAX: Final = 64
+"""The connections that a listener accepts in one loop iteration."""
 CONNECTIONS_MAX: Final = 8_192
-"""Of one server. A connection beyond is closed at once."""
+"""The open connections of one server. Further connections are closed immediately."""
 HANDSHAKES_WAITING_MAX: Final = 4_096
-"""Besides those, of one listener."""
+"""The connections of one listener that wait for a TLS handshake, in addition to the open ones."""
 HANDSHAKE_PAUSE_SECONDS_MIN: Final = 0.002
 HANDSHAKE_PAUSE_SECONDS_MAX: Final = 0.03
-"""Between the beginnings of two TLS handshakes."""
+"""The bounds of the pause between the starts of two TLS handshakes."""
 HANDSHAKE_SECONDS_MAX: Final = 10.0
-"""From accept to the end of the client's preface and first SETTINGS, TLS included."""
+"""The timeout for each stage of connection setup, such as the TLS handshake or the client preface."""
 FRAME_SECONDS_MAX: Final = 20.0
-"""From the first byte of a frame to its last, and from a HEADERS frame to the last of its CONTINUATIONs."""
+"""The timeout for receiving a whole frame, or a HEADERS frame with all its CONTINUATION frames."""
 UNKNOWN_METHOD_SECONDS: Final = 0.005
-"""How long a call of no method that is not complete waits for its refusal: grpcio's client takes one that comes while it still
-writes its first message for a failure of its own."""
+"""The delay before an unfinished request to an unknown method is rejected.
+
+If the rejection arrives while grpcio's client still writes its first message, the client reports a local
+failure instead.
+"""
 LINGER_SECONDS_MAX: Final = 1.0
-"""How long the stream of an answered call waits for the rest of its request, which is not kept."""
+"""The time that the stream of a finished call stays open to discard the rest of the request."""
 CLOSE_SECONDS_MAX: Final = 5.0
-"""What a closing connection gets to take what was written to it."""
+"""The time that the peer of a closing connection has to read the remaining output."""
 TIMER_SECONDS_MAX: Final = 10.0**8
-"""A call with a longer `grpc-timeout` (there may be 8 digits of hours) ends after this: three years."""
+"""The longest deadline timer, about three years. `grpc-timeout` allows up to 8 digits of hours."""

@@ -1,4 +1,4 @@
-"""What connections hold for their peers, summed, and who goes when it is too much."""
+"""A shared limit on the memory that all connections of a server use for buffers."""
 
 from __future__ import annotations
 
@@ -7,38 +7,42 @@ from typing import Protocol
 
 
 class QuotaUser(Protocol):
-    """A connection, as far as its memory is concerned."""
+    """A connection that is charged against a `MemoryQuota`."""
 
     held: int
 
-    def give_up(self, why: str) -> None:
-        """Close, and hold nothing any more."""
+    def give_up(self, reason: str) -> None:
+        """Close the connection and release all its buffers."""
         ...
 
 
 class MemoryQuota:
-    """The sum over all connections of one server. Invariant: `held` <= `limit` after each `add`, as long as there is somebody
-    to close: the connection that holds most goes first, so that who fills the memory pays for it."""
+    """Tracks the bytes that the connections of one server buffer, and enforces a limit.
 
-    __slots__ = ("_holders", "held", "limit")
+    When the limit is exceeded, the connection that buffers the most is closed, so the cost falls on the peer
+    that fills the memory.
+    """
 
-    def __init__(self, limit: int, holders: Iterable[QuotaUser]) -> None:
-        """`holders`: looked at only when the limit is passed."""
+    __slots__ = ("_users", "held", "limit")
+
+    def __init__(self, limit: int, users: Iterable[QuotaUser]) -> None:
+        """Create a quota of `limit` bytes. `users` is iterated only when the limit is exceeded."""
         self.limit = limit
-        self._holders = holders
+        self._users = users
         self.held = 0
 
     def add(self, size: int) -> None:
-        """Somebody holds so many bytes more, or (negative) less."""
+        """Charge `size` bytes and enforce the limit. A negative size releases bytes."""
         self.held += size
         if self.held > self.limit and size > 0:
             self.make_room()
 
     def make_room(self) -> None:
-        """Closes the connection that holds most, if that is too much."""
+        """Close the connection that buffers the most, if the limit is exceeded."""
         if self.held > self.limit:
-            heaviest = max(self._holders, key=lambda holder: holder.held, default=None)
+            heaviest = max(self._users, key=lambda user: user.held, default=None)
             if heaviest is not None and heaviest.held > 0:
                 heaviest.give_up(
-                    f"this server buffers {self.held} bytes, {heaviest.held} of them for this connection"
+                    f"server memory quota exceeded: {self.held} bytes are buffered, "
+                    f"{heaviest.held} of them for this connection"
                 )

@@ -1,4 +1,4 @@
-"""Messages of a stream that wait to be read, in order. One reader; the stream's window shuts while nobody reads."""
+"""Queues the received messages of a stream until the application reads them."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from kvwire.core.stream import PREFIX_SIZE, Stream
 
 
 class MessageQueue:
-    """Holds a stream's messages until they are read."""
+    """A FIFO queue with a single reader. Unread messages use up the stream's flow-control window."""
 
-    __slots__ = ("_ended", "_messages", "_read_in_turn", "_stream", "_waiter")
+    __slots__ = ("_ended", "_messages", "_reads_since_yield", "_stream", "_waiter")
 
     def __init__(self, stream: Stream[Any]) -> None:
         self._stream = stream
         self._messages: deque[tuple[int, bytes]] = deque()
         self._waiter: asyncio.Future[None] | None = None
         self._ended = False
-        self._read_in_turn = 0
+        self._reads_since_yield = 0
 
     def put(self, compressed: int, message: bytes) -> None:
-        """A message came; it is kept as it is, so that what nobody reads stays as small as it came."""
+        """Append a message. It stays compressed until it is read, so that unread messages cannot expand."""
         size = len(message)
         self._messages.append((compressed, message))
         self._stream.unread += size + PREFIX_SIZE
@@ -31,7 +31,7 @@ class MessageQueue:
         self._wake()
 
     def end(self) -> None:
-        """No more will come."""
+        """Signal that no more messages will arrive."""
         self._ended = True
         self._wake()
 
@@ -41,28 +41,31 @@ class MessageQueue:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing waits to be read."""
+        """True if no message is waiting to be read."""
         return not self._messages
 
     async def get(self) -> tuple[int, bytes] | None:
-        """The next message, and whether it is compressed; None at the end. Raises RuntimeError when somebody else reads."""
+        """Wait for the next message and return (Compressed-Flag, message), or None at the end of the stream.
+
+        Raises RuntimeError if another task is already waiting.
+        """
         while not self._messages:
             if self._ended:
                 return None
             if self._waiter is not None:
                 raise RuntimeError("another task is reading this stream")
             self._waiter = asyncio.get_running_loop().create_future()
-            self._read_in_turn = 0
+            self._reads_since_yield = 0
             try:
                 await self._waiter
             finally:
                 self._waiter = None
-        self._read_in_turn += 1
-        if self._read_in_turn > limits.WORK_PER_TURN_MAX:
-            self._read_in_turn = 0
+        self._reads_since_yield += 1
+        if self._reads_since_yield > limits.WORK_PER_TURN_MAX:
+            self._reads_since_yield = 0
             await asyncio.sleep(0)
             if not self._messages:
-                return await self.get()  # Forgotten meanwhile.
+                return await self.get()  # The queue was cleared while this task yielded.
         received = self._messages.popleft()
         size = len(received[1])
         self._stream.unread -= size + PREFIX_SIZE
@@ -71,6 +74,6 @@ class MessageQueue:
         return received
 
     def clear(self) -> None:
-        """Forgets what was not read."""
+        """Discard the unread messages and end the queue."""
         self._messages.clear()
         self.end()

@@ -1,6 +1,7 @@
-"""gRPC's vocabulary in header fields: metadata, time-outs, messages of a status (gRPC over HTTP/2, "Requests", "Responses").
+"""Encodes and decodes gRPC metadata, `grpc-timeout` and `grpc-message` as HTTP/2 header fields.
 
-Translates in both directions and holds no state. What callers pass is checked here, before anything is sent.
+The formats are defined in "gRPC over HTTP2", sections "Requests" and "Responses". Application metadata is
+validated here before anything is sent.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ _VALUE: Final = re.compile(rb"[\x20-\x7e]*")
 _ESCAPED: Final = re.compile(rb"[^\x20-\x24\x26-\x7e]")
 _ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 _ILLEGAL: Final = (
-    "metadata value of {!r} is illegal: printable ASCII only; a key that ends in '-bin' takes any bytes"
+    "metadata value of {!r} is illegal: use printable ASCII, or a key that ends in '-bin' for binary data"
 )
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
-OF_THE_TRANSPORT: Final = frozenset(
+TRANSPORT_HEADERS: Final = frozenset(
     (
         b"te",
         b"host",
@@ -39,31 +40,31 @@ OF_THE_TRANSPORT: Final = frozenset(
         b"grpc-message",
     )
 )
-"""Fields that are the transport's own: no part of the metadata that applications see."""
-_NOT_TO_BE_SAID: Final = OF_THE_TRANSPORT | {b"user-agent"}
-"""Left out of what applications send, as by grpcio."""
+"""The headers that belong to the transport and are hidden from application metadata."""
+_RESERVED_KEYS: Final = TRANSPORT_HEADERS | {b"user-agent"}
+"""The keys that are dropped from outgoing application metadata, as in grpcio."""
 
 
 class Metadatum(NamedTuple):
-    """One pair of metadata: bytes for a key that ends in "-bin", text otherwise."""
+    """A metadata entry. The value is bytes if the key ends in "-bin", and text otherwise."""
 
     key: str
     value: str | bytes
 
 
 def encode_metadata(metadata: Any) -> bytes:
-    """The fields of an application's metadata. Raises ValueError for what cannot be sent."""
+    """Encode metadata as HPACK fields. Raises ValueError or TypeError for an invalid key or value."""
     return b"".join([_encode_pair(key, value) for key, value in metadata]) if metadata else b""
 
 
 def _encode_pair(key: Any, value: Any) -> bytes:
-    beginning, is_binary = _encode_key(key)
-    if beginning is None:
+    encoded_key, is_binary = _encode_key(key)
+    if encoded_key is None:
         return b""
     if is_binary:
         if not isinstance(value, bytes):
             raise TypeError(
-                f"metadata {key!r} must be bytes, since its key ends in '-bin', not {type(value).__name__}"
+                f"metadata {key!r} must be bytes, not {type(value).__name__}, because its key ends in '-bin'"
             )
         raw = base64.b64encode(value).rstrip(b"=")
     elif isinstance(value, str):
@@ -76,27 +77,27 @@ def _encode_pair(key: Any, value: Any) -> bytes:
         raw = value
     else:
         raise TypeError(f"metadata {key!r} must be str or bytes, not {type(value).__name__}")
-    return beginning + integer(len(raw), 7) + raw
+    return encoded_key + integer(len(raw), 7) + raw
 
 
 @functools.lru_cache(maxsize=1_024)
 def _encode_key(key: str | bytes) -> tuple[bytes | None, bool]:
-    """A literal field up to its value, and whether the value is binary; None for what applications cannot say."""
+    """Return the encoded field up to its value, or None for a reserved key, and whether the key is binary."""
     name = key.encode() if isinstance(key, str) else bytes(key)
-    if name in _NOT_TO_BE_SAID:
+    if name in _RESERVED_KEYS:
         return None, False
     if not _KEY.fullmatch(name):
         raise ValueError(
-            f"metadata key {key!r} is illegal: lower-case letters, digits, '_', '-' and '.' are possible"
+            f"metadata key {key!r} is illegal: use only lowercase letters, digits, '_', '-' and '.'"
         )
     return b"\x00" + integer(len(name), 7) + name, name.endswith(b"-bin")
 
 
 def decode_metadata(fields: Iterable[Field]) -> tuple[Metadatum, ...]:
-    """The application's part of a header list, in its order. Raises ValueError for binary values that are not base64."""
+    """Return the application metadata of a header list, in order. Raises ValueError for invalid base64."""
     pairs: list[Metadatum] = []
     for name, value in fields:
-        if name in OF_THE_TRANSPORT or name[:1] == b":":
+        if name in TRANSPORT_HEADERS or name[:1] == b":":
             continue
         key = name.decode("latin-1")
         if name.endswith(b"-bin"):
@@ -110,11 +111,14 @@ def _from_base64(value: bytes) -> bytes:
     try:
         return base64.b64decode(value + b"=" * (-len(value) % 4), validate=True)
     except binascii.Error as error:
-        raise ValueError(f"a binary metadata value is not base64: {error}") from error
+        raise ValueError(f"binary metadata value is not valid base64: {error}") from error
 
 
 def encode_timeout(seconds: float) -> bytes:
-    """`grpc-timeout`: whole milliseconds where that loses little (equal texts are remembered by the peer), rounded up."""
+    """Encode a `grpc-timeout` value.
+
+    Typical timeouts are rounded up to whole milliseconds, so that values repeat and hit the peer's cache.
+    """
     if seconds < 0.1:
         return b"%du" % max(1, round(seconds * 1e6 + 0.5))
     if seconds < 90_000:
@@ -123,18 +127,18 @@ def encode_timeout(seconds: float) -> bytes:
 
 
 def decode_timeout(value: bytes) -> float | None:
-    """Seconds; None for what is no time-out."""
+    """Parse a `grpc-timeout` value into seconds. Return None if it is malformed."""
     match = _TIMEOUT.fullmatch(value)
     return int(match[1]) * _UNITS[match[2]] if match else None
 
 
 def encode_message(details: str) -> bytes:
-    """`grpc-message`: percent-encoded UTF-8."""
+    """Encode status details for `grpc-message`, as percent-encoded UTF-8."""
     return _ESCAPED.sub(lambda match: b"%%%02X" % match[0][0], details.encode("utf-8", "replace"))
 
 
 def decode_message(value: bytes) -> str:
-    """The text of `grpc-message`; what is badly encoded is shown as it came."""
+    """Decode a `grpc-message` value. Invalid percent escapes are left as they are."""
     if b"%" in value:
         value = _ESCAPE.sub(lambda match: bytes((int(match[1], 16),)), value)
     return value.decode("utf-8", "replace")

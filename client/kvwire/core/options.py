@@ -1,4 +1,4 @@
-"""gRPC's channel arguments, as far as they mean something here. What is not known is ignored, as everywhere in gRPC."""
+"""Parses the gRPC channel arguments that kvwire supports. As in gRPC, unknown arguments are ignored."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from kvwire.core import limits
 
 
 class Options:
-    """The arguments of a server or a channel, with their defaults. Sizes in bytes, times in seconds; None: no limit."""
+    """The options of a server or channel. Sizes are in bytes, times are in seconds, and None is unlimited."""
 
     def __init__(self, options: Iterable[tuple[str, Any]] | None) -> None:
-        given = dict(reversed(tuple(options or ())))  # (Of one that is given twice, the first counts.)
+        given = dict(reversed(tuple(options or ())))  # If an option is repeated, the first value wins.
 
         def seconds(name: str, default_ms: float) -> float:
             return float(given.get(name, default_ms)) / 1000.0
@@ -33,14 +33,14 @@ class Options:
         self.backoff_initial = seconds("grpc.initial_reconnect_backoff_ms", 1_000)
         self.backoff_max = seconds("grpc.max_reconnect_backoff_ms", 120_000)
         self.connect_timeout = seconds("grpc.min_reconnect_backoff_ms", 20_000)
-        self.handshake_patience = seconds("kvwire.handshake_patience_ms", limits.HANDSHAKE_SECONDS_MAX * 1000)
-        """How long an attempt that follows a failed one waits for its turn at a TLS handshake."""
+        self.handshake_timeout = seconds("kvwire.handshake_patience_ms", limits.HANDSHAKE_SECONDS_MAX * 1000)
+        """The time that a reconnection attempt waits for a busy server to perform the TLS handshake."""
         self.next_address_delay = seconds("grpc.happy_eyeballs_connection_attempt_delay_ms", 250)
         self.user_agent = str(given.get("grpc.primary_user_agent", ""))
         self.authority = str(given.get("grpc.default_authority", ""))
         self.target_name = str(given.get("grpc.ssl_target_name_override", ""))
 
     @property
-    def keeps_alive(self) -> bool:
-        """Whether silent peers are asked whether they live."""
+    def keepalive_enabled(self) -> bool:
+        """True if keepalive pings are enabled."""
         return self.keepalive_interval < 2_000_000

@@ -1,7 +1,8 @@
 """Reads certificates and private keys from PEM files as other tools write them (RFC 7468).
 
-OpenSSL, BoringSSL and `cryptography` each tolerate different things around the blocks. The functions here return only the
-blocks, in the strict form that all of them accept. Errors are `ValueError`s whose message continues the name of the file.
+OpenSSL, BoringSSL and `cryptography` each tolerate different text around the blocks. These functions return
+only the blocks, in the strict form that all of them accept. Errors are `ValueError`s whose message is meant
+to follow the name of the file.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ def certificates_der(text: bytes) -> list[bytes]:
                 found.append(der.removesuffix(trust_settings))
     if not found:
         raise ValueError(
-            "contains no PEM certificate for TLS; convert DER with `openssl x509`, PKCS#12 with `openssl pkcs12`"
+            "contains no PEM certificate for TLS; "
+            "convert DER with `openssl x509`, PKCS#12 with `openssl pkcs12`"
         )
     return found
 
@@ -43,7 +45,7 @@ def certificates_pem(text: bytes) -> bytes:
 
 
 def private_key_pem(text: bytes) -> bytes:
-    """Return only the first private key of a PEM text. Raises ValueError if there is none, or if it is encrypted."""
+    """Return only the first private key of a PEM text. Raises ValueError if it is missing or encrypted."""
     for label, body in _blocks(text):
         if label == "ENCRYPTED PRIVATE KEY" or (label in _KEY_LABELS and b"Proc-Type:" in body):
             raise ValueError(
@@ -81,7 +83,10 @@ def _split_element(der: bytes) -> tuple[int, bytes, bytes]:
 
 
 def _allows_tls(trust_settings: bytes) -> bool:
-    """Return False if the settings of a TRUSTED CERTIFICATE distrust it: removing them must not make it trusted."""
+    """Return False if the trust settings of a TRUSTED CERTIFICATE exclude TLS.
+
+    Such a certificate must be dropped, because stripping its settings would make it trusted.
+    """
     if not trust_settings:
         return True
     for tag, content in der_elements(_split_element(trust_settings)[1]):
@@ -96,8 +101,9 @@ def _blocks(text: bytes) -> Iterator[tuple[str, bytes]]:
     if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # Windows PowerShell's `>` writes UTF-16.
         text = text.decode("utf-16", "replace").encode()
     for label, body, end in _BLOCK.findall(text):
-        if not end:  # The file may be half written, and a part of a list of authorities must not replace the whole list.
-            raise ValueError(f"is truncated: a block {label.decode()} has no END line")
+        # The file may be half written, and a partial list of authorities must not replace the complete one.
+        if not end:
+            raise ValueError(f"is truncated: a {label.decode()} block has no END line")
         yield label.decode(), body
 
 
@@ -105,7 +111,7 @@ def _decode(label: str, body: bytes) -> bytes:
     try:
         return base64.b64decode(b"".join(body.split()), validate=True)
     except binascii.Error:
-        raise ValueError(f"is damaged: a block {label} is not base64") from None
+        raise ValueError(f"is malformed: a {label} block is not valid base64") from None
 
 
 def _encode(label: str, der: bytes) -> bytes:

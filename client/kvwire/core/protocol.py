@@ -1,6 +1,7 @@
-"""Binds a connection to a socket: bytes in, one write for each turn of the event loop, and the timers that a core has not.
+"""The asyncio protocol that connects a sans-I/O `Connection` to a transport.
 
-Owns the transport, and nothing of the protocol. All that is put in one turn leaves in one `write`.
+It feeds received bytes to the connection, batches the output of each loop iteration into one write, and
+implements timeouts, keepalive and graceful close.
 """
 
 from __future__ import annotations
@@ -14,17 +15,20 @@ from kvwire.core import limits
 from kvwire.core.connection import Connection
 
 KEEPALIVE_PAYLOAD = b"kvwire/k"
-"""Of the pings that ask whether the peer lives."""
-LAST_LOOK_SECONDS = 0.1
-LAST_WORDS_SECONDS = 1.0
-"""What a peer that broke the protocol gets to read why."""
+"""The payload of keepalive PING frames."""
+KEEPALIVE_GRACE_SECONDS = 0.1
+GOAWAY_LINGER_SECONDS = 1.0
+"""The time that a peer has to read the GOAWAY frame after a connection error."""
 
 
 class H2Protocol(asyncio.Protocol):
-    """One connection's socket."""
+    """Drives one HTTP/2 connection over an asyncio transport."""
 
-    reads_to_the_end = True
-    """Whether what came before the peer's end matters: answers do, requests of a caller who has gone do not."""
+    drains_input_on_close = True
+    """True if deferred input is still processed after the peer disconnects.
+
+    A client needs the remaining responses. A server has no use for the requests of a departed client.
+    """
 
     def __init__(
         self,
@@ -42,96 +46,99 @@ class H2Protocol(asyncio.Protocol):
         self._time = loop.time
         self.made_at = loop.time()
         self._closing: asyncio.TimerHandle | None = None
-        self._is_resting = self._has_ended = False
-        self._unread_by_peer = 0
+        self._is_reading_paused = self._has_ended = False
+        self._write_buffer_size = 0
         self._pinged_at: float | None = None
-        self._is_last_look = False
-        connection.wants_output = self._schedule
-        connection.must_write = self.flush
-        connection.scheduler.wants_turn = self._want_turn
+        self._is_final_check = False
+        connection.on_output_ready = self._schedule_flush
+        connection.on_output_full = self.flush
+        connection.scheduler.on_yield = self._schedule_send
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open."""
+        """Take over the transport and write the pending output."""
         self.transport = cast(asyncio.Transport, transport)
         self.transport.set_write_buffer_limits(limits.WRITE_BUFFER_BYTES_MAX)
         self._on_made(self)
         self.flush()
 
     def data_received(self, data: bytes) -> None:
-        """Bytes came."""
+        """Process received bytes, and yield to other connections if there is too much work."""
         connection = self.connection
         self._receive(data, self._time())
-        if (connection.has_more or len(data) > limits.READ_PER_TURN_BYTES_MAX) and not self._is_resting:
-            self._rest()
+        if (
+            connection.has_more or len(data) > limits.READ_PER_ITERATION_BYTES_MAX
+        ) and not self._is_reading_paused:
+            self._defer_input()
         if connection.closed is not None:
-            self.end(LAST_WORDS_SECONDS)
+            self.end(GOAWAY_LINGER_SECONDS)
 
-    def _rest(self) -> None:
-        """Lets the other connections have their turn before the rest is looked at."""
-        self._is_resting = True
+    def _defer_input(self) -> None:
+        """Pause reading, so that other connections run before the remaining input is processed."""
+        self._is_reading_paused = True
         if self.transport is not None:
             self.transport.pause_reading()
-        self._loop.call_soon(self._go_on)
+        self._loop.call_soon(self._resume_input)
 
-    def _finish(self) -> None:
-        """Looks at what was put off, if it may be answers: there is no later turn."""
+    def _drain_input(self) -> None:
+        """Process all deferred input now, because the connection is about to close."""
         connection = self.connection
-        if not self.reads_to_the_end:
+        if not self.drains_input_on_close:
             return
         while connection.has_more and connection.closed is None:
             connection.resume(self._time())
 
-    def _go_on(self) -> None:
+    def _resume_input(self) -> None:
         connection = self.connection
         transport = self.transport
         connection.resume(self._time())
         if connection.has_more:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume_input)
             return
-        self._is_resting = False
+        self._is_reading_paused = False
         if transport is not None and not transport.is_closing():
             transport.resume_reading()
             if connection.closed is not None:
-                self.end(LAST_WORDS_SECONDS)
+                self.end(GOAWAY_LINGER_SECONDS)
 
     def eof_received(self) -> None:
-        """The peer sends nothing more: neither shall we, once all that came was looked at."""
-        self._finish()
+        """Process the remaining input and close the connection."""
+        self._drain_input()
         self.connection.lose("the peer closed the connection")
 
     def connection_lost(self, error: Exception | None) -> None:
-        """The socket is closed, by us or by the peer."""
+        """Close the connection and notify the owner."""
         if self._closing is not None:
             self._closing.cancel()
-        self._finish()
+        self._drain_input()
         self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
-        # The link and its connection refer to each other, so they stay until a garbage collection. The TLS state need not.
+        # The protocol and its connection form a reference cycle that lasts until a garbage collection.
+        # Dropping the transport frees the TLS state now.
         self.transport = None
 
     def pause_writing(self) -> None:
-        """The peer reads too slowly."""
+        """Stop sending DATA frames, because the transport's write buffer is full."""
         self.connection.set_writable(False)
 
     def resume_writing(self) -> None:
-        """The peer has read."""
-        self._count_unread(0)
+        """Resume sending DATA frames, because the transport's write buffer has drained."""
+        self._charge_write_buffer(0)
         self.connection.set_writable(True)
 
-    def _count_unread(self, size: int) -> None:
-        """What the socket's buffer keeps, for a peer that does not read, is kept for the connection."""
-        change = size - self._unread_by_peer
-        self._unread_by_peer = size
+    def _charge_write_buffer(self, size: int) -> None:
+        """Charge the size of the transport's write buffer to the connection's memory quota."""
+        change = size - self._write_buffer_size
+        self._write_buffer_size = size
         self.connection.hold(change)
 
-    def _want_turn(self) -> None:
+    def _schedule_send(self) -> None:
         self._loop.call_soon(self.connection.scheduler.go_on)
 
-    def _schedule(self) -> None:
+    def _schedule_flush(self) -> None:
         self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
-        """Writes all that there is."""
+        """Write all buffered output to the transport."""
         connection = self.connection
         transport = self.transport
         if transport is None or not connection.output_size:
@@ -144,14 +151,14 @@ class H2Protocol(asyncio.Protocol):
         else:
             transport.writelines(parts)
         if connection.closed is not None:
-            self.end(LAST_WORDS_SECONDS)
+            self.end(GOAWAY_LINGER_SECONDS)
         elif not connection.is_writable:
-            self._count_unread(transport.get_write_buffer_size())
-            if self._unread_by_peer > limits.CONTROL_OUTPUT_BYTES_MAX:
-                self.abort("the peer does not read what it is answered", "unread_output")
+            self._charge_write_buffer(transport.get_write_buffer_size())
+            if self._write_buffer_size > limits.CONTROL_OUTPUT_BYTES_MAX:
+                self.abort("write buffer limit exceeded: the peer is not reading", "unread_output")
 
     def close(self) -> None:
-        """Closes once what is written has been taken, or after a while."""
+        """Close the transport once its output is written, or abort it after `CLOSE_SECONDS_MAX`."""
         transport = self.transport
         if transport is None or transport.is_closing():
             return
@@ -160,61 +167,65 @@ class H2Protocol(asyncio.Protocol):
         self.flush()
         transport.close()
 
-    def end(self, patience: float = limits.CLOSE_SECONDS_MAX) -> None:
-        """Says that nothing more follows, and reads on until the peer says so, too: what is on its way to a socket that is
-        closed would destroy our last words (a TCP reset does that)."""
+    def end(self, timeout: float = limits.CLOSE_SECONDS_MAX) -> None:
+        """Half-close the socket, and keep reading until the peer closes or `timeout` seconds pass.
+
+        Data that arrives at a closed socket triggers a TCP reset, which could destroy our final frames.
+        """
         transport = self.transport
         if transport is None or self._closing is not None:
             return
         if not transport.can_write_eof():
             self.close()
             return
-        self._closing = self._loop.call_later(patience, transport.abort)
+        self._closing = self._loop.call_later(timeout, transport.abort)
         self.flush()
         self._has_ended = True
         if not transport.is_closing():
-            with contextlib.suppress(OSError):  # (The peer is gone, which we are about to be told.)
+            with contextlib.suppress(OSError):  # The peer has disconnected, and `connection_lost` follows.
                 transport.write_eof()
 
-    def abort(self, why: str, limit: str = "") -> None:
-        """Closes at once; `limit`: of `limits.COUNTED`, where the peer passed one."""
-        self.connection.lose(why)
+    def abort(self, reason: str, limit: str = "") -> None:
+        """Close the transport immediately. `limit` names the exceeded limit, if there is one."""
+        self.connection.lose(reason)
         if self.transport is not None:
             self.transport.abort()
 
-    # ---- time --------------------------------------------------------------------------------------------------------
+    # ---- timeouts and keepalive ----------------------------------------------------------------------------
 
     def check(self, now: float) -> None:
-        """What no event brings: peers that never finish what they began. Called about once a second."""
+        """Abort the connection if its preface or a frame has timed out. Call this about once a second."""
         connection = self.connection
-        if not connection.is_settled:
+        if not connection.settings_received:
             if now - self.made_at > limits.HANDSHAKE_SECONDS_MAX:
-                self.abort("the handshake takes too long", "handshake_time")
+                self.abort("timed out waiting for the HTTP/2 connection preface", "handshake_time")
         elif connection.unfinished_for(now) > limits.FRAME_SECONDS_MAX:
-            self.abort("a frame takes too long", "frame_time")
+            self.abort("timed out waiting for the rest of a frame", "frame_time")
 
     def keep_alive(self, now: float, interval: float, timeout: float) -> float:
-        """Pings a silent peer, and gives a dead one up; answers when to look again, in seconds."""
+        """Ping an idle peer, and abort the connection if it does not respond within `timeout` seconds.
+
+        Return the seconds until the next call.
+        """
         connection = self.connection
-        if not connection.is_settled:
-            return interval  # (A handshake has a time of its own.)
+        if not connection.settings_received:
+            return interval  # The handshake has its own timeout.
         if self._pinged_at is not None:
             if connection.received_at >= self._pinged_at:
                 self._pinged_at = None
-                self._is_last_look = False
+                self._is_final_check = False
             elif now - self._pinged_at >= timeout:
-                if self._is_last_look:
+                if self._is_final_check:
                     self.abort("keepalive watchdog timeout: the peer did not answer a ping in time")
                     return interval
-                self._is_last_look = (
-                    True  # It may be us who were busy: what has come meanwhile is read first.
-                )
-                return min(timeout, LAST_LOOK_SECONDS)
+                # This process may have been stalled, so read any pending input before aborting.
+                self._is_final_check = True
+                return min(timeout, KEEPALIVE_GRACE_SECONDS)
             else:
                 return self._pinged_at + timeout - now
-        silent = now - max(connection.received_at, self.made_at)
-        if silent >= interval:
+        idle = now - max(connection.received_at, self.made_at)
+        if idle >= interval:
             self._pinged_at = now
             connection.ping(KEEPALIVE_PAYLOAD)
             return timeout
-        return interval - silent
+        return interval - idle

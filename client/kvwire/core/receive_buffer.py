@@ -1,28 +1,28 @@
-"""Bytes of a stream that are not a whole message yet, in the pieces in which they came: a large message is copied once."""
+"""Reassembles gRPC messages from the payloads of DATA frames."""
 
 from __future__ import annotations
 
 from typing import Final
 
 SMALL_BYTES: Final = 1_024
-"""Pieces below this are gathered, so that a message in tiny frames costs no object for each of them."""
+"""Smaller payloads are coalesced, so that a message in tiny frames does not cost an object per frame."""
 
 KEPT_BYTES_MAX: Final = 32 * 1024
-"""Bytes of messages that were taken which may stay in memory, for the sake of what stands behind them."""
+"""Consumed bytes at the front of the buffer are freed once they reach this size."""
 
 
 class ReceiveBuffer:
-    """What came so far, in order."""
+    """The unconsumed bytes of a stream. They are kept in pieces, so that a large message is copied once."""
 
     __slots__ = ("_pieces", "_start", "size")
 
     def __init__(self, first: bytes) -> None:
         self._pieces: list[bytes | bytearray] = [first]
-        self._start = 0  # Of what is not taken yet, in the first piece.
+        self._start = 0  # The offset of the first unconsumed byte in the first piece.
         self.size = len(first)
 
     def add(self, payload: bytes) -> None:
-        """More bytes."""
+        """Append a payload."""
         self.size += len(payload)
         last = self._pieces[-1]
         if len(payload) >= SMALL_BYTES:
@@ -33,7 +33,7 @@ class ReceiveBuffer:
             self._pieces.append(bytearray(payload))
 
     def prefix(self, size: int) -> bytes | None:
-        """The first `size` bytes; None while there are fewer."""
+        """Return the first `size` bytes without consuming them, or None if fewer are buffered."""
         if self.size < size:
             return None
         if len(self._pieces[0]) - self._start < size:
@@ -41,7 +41,10 @@ class ReceiveBuffer:
         return bytes(self._pieces[0][self._start : self._start + size])
 
     def take(self, start: int, end: int) -> bytes:
-        """The bytes from `start`, which are within what `prefix` gave, to `end`; all up to `end` are forgotten."""
+        """Consume the first `end` bytes and return those from `start` on.
+
+        `start` must not exceed the size of the preceding `prefix` call.
+        """
         start = self._start + start
         stop = self._start + end
         if end == self.size:

@@ -1,4 +1,4 @@
-"""Streams of one connection that hold data back, for a window or for the socket: each sends a frame's worth, in turn."""
+"""Round-robin scheduling of the streams that have queued data to send."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ if TYPE_CHECKING:
     from kvwire.core.connection import Connection
     from kvwire.core.stream import Stream
 
-PUMPS_PER_TURN: Final = limits.WRITTEN_PER_TURN_BYTES_MAX // limits.SENT_FRAME_SIZE_BYTES_MAX
+PUMPS_PER_ITERATION: Final = limits.WRITTEN_PER_ITERATION_BYTES_MAX // limits.SENT_FRAME_SIZE_BYTES_MAX
 
 
 class Scheduler:
-    """The queue of one connection's streams."""
+    """Lets each blocked stream of a connection send up to `SENT_FRAME_SIZE_BYTES_MAX` bytes per round."""
 
-    __slots__ = ("_connection", "_is_wanted", "_waiting", "wants_turn")
+    __slots__ = ("_connection", "_has_yielded", "_waiting", "on_yield")
 
     def __init__(self, connection: Connection[Any]) -> None:
         self._connection = connection
         self._waiting: dict[Stream[Any], None] = {}
-        self._is_wanted = False
-        self.wants_turn: Callable[[], None] | None = None
-        """Called when much has been sent and more waits: `go_on` should follow, behind other connections."""
+        self._has_yielded = False
+        self.on_yield: Callable[[], None] | None = None
+        """Called when the send budget is used up. It must schedule `resume` for a later loop iteration."""
 
     def add(self, stream: Stream[Any]) -> None:
-        """A stream holds something back."""
+        """Enqueue a stream that has data to send."""
         self._waiting[stream] = None
 
     def forget(self, stream: Stream[Any]) -> None:
-        """A stream is closed."""
+        """Remove a closed stream."""
         self._waiting.pop(stream, None)
 
     def go_on(self) -> None:
-        """It is this connection's turn again."""
-        self._is_wanted = False
+        """Continue sending after a yield to the event loop."""
+        self._has_yielded = False
         self.pump()
 
     def pump(self) -> None:
-        """Sends what can be sent now, unless the connection has to wait for its turn."""
+        """Send queued data until flow control, backpressure or the budget of this loop iteration stops it."""
         connection = self._connection
         waiting = self._waiting
         pumped = 0
-        while waiting and connection.send_window > 0 and connection.is_writable and not self._is_wanted:
-            if pumped >= PUMPS_PER_TURN and self.wants_turn is not None:
-                self._is_wanted = True
-                self.wants_turn()
+        while waiting and connection.send_window > 0 and connection.is_writable and not self._has_yielded:
+            if pumped >= PUMPS_PER_ITERATION and self.on_yield is not None:
+                self._has_yielded = True
+                self.on_yield()
                 return
             pumped += 1
             stream = next(iter(waiting))

@@ -1,14 +1,13 @@
-"""One stream of a connection: a call's messages in and out, under flow control. Pure: bytes and method calls, no waiting.
+"""A sans-I/O HTTP/2 stream that carries length-prefixed gRPC messages under flow control.
 
-Inward: DATA frames become messages (length-prefixed, gRPC over HTTP/2), each at most `message_size_max`, checked at the prefix.
-The peer may have `STREAM_WINDOW_BYTES` unread here, and the rest of one larger message if the connection has room for it:
+Incoming DATA frames are reassembled into messages. The size limit is checked at the length prefix, before the
+message is buffered. The peer may send `STREAM_WINDOW_BYTES` of unread data, plus the rest of one larger
+message if the connection grants credit for it (RFC 9113 §5.2):
 
-    window = STREAM_WINDOW_BYTES + granted - unread - partial        (what we let the peer send; §5.2 of RFC 9113)
+    window = STREAM_WINDOW_BYTES + granted - unread - partial
 
-Outward: what does not fit through the windows, or into a socket that is full, waits here in order; the end of the stream waits
-behind it.
-
-Subclasses react: `on_message`, `on_end`, `on_reset`, `on_writable`, and their role's `on_headers`.
+Outgoing data that flow control or backpressure blocks is queued in order, followed by the end of the stream.
+Subclasses handle events by overriding the `on_*` methods.
 """
 
 from __future__ import annotations
@@ -28,14 +27,14 @@ if TYPE_CHECKING:
 AnyConnection = TypeVar("AnyConnection", bound="Connection[Any]")
 
 PREFIX_SIZE: Final = 5
-"""Of a message: one byte that says whether it is compressed, four of its size."""
+"""The size of a message prefix: a 1-byte Compressed-Flag and a 4-byte length."""
 _prefix = struct.Struct(">BI").pack
 HALF_WINDOW: Final = limits.STREAM_WINDOW_BYTES // 2
-CONTENT_OF_WRONG_LENGTH: Final = "the content is not as long as its content-length says"
+CONTENT_LENGTH_MISMATCH: Final = "the length of the DATA frames does not match content-length"
 
 
 class MessageRefused(Exception):
-    """A message that is not taken in: too large, or cut short, or badly compressed. The call ends with `code`."""
+    """A received message is too large, truncated or badly compressed. The call ends with `code`."""
 
     def __init__(self, code: int, details: str) -> None:
         super().__init__(details)
@@ -44,17 +43,17 @@ class MessageRefused(Exception):
 
 
 def prefix(size: int, compressed: int = 0) -> bytes:
-    """What stands before a message of a size."""
+    """Encode the prefix for a message of `size` bytes."""
     return _prefix(compressed, size)
 
 
 def framed(message: bytes, compressed: int = 0) -> bytes:
-    """A message with its prefix."""
+    """Return a message with its length prefix."""
     return _prefix(compressed, len(message)) + message
 
 
 class Stream(Generic[AnyConnection]):
-    """One stream, of either role."""
+    """The state of an HTTP/2 stream that is common to the client and the server."""
 
     __slots__ = (
         "_ending",
@@ -84,67 +83,80 @@ class Stream(Generic[AnyConnection]):
         self.send_window = connection.peer_stream_window
         self.receive_window = limits.STREAM_WINDOW_BYTES
         self.began = connection.received_at
-        # Bytes: of messages that were delivered and not read yet (whoever queues them counts them); of the message under way
-        # that are still to come; let in beyond the window for it; kept for this stream in all.
-        self.unread = self.missing = self.granted = self.held = 0
+        self.unread = 0
+        """The bytes of delivered messages that are not read yet. `MessageQueue` maintains this."""
+        self.missing = 0
+        """The bytes of the current message that have not arrived yet."""
+        self.granted = 0
+        """The credit beyond the normal window that was granted for the current message, in bytes."""
+        self.held = 0
+        """The bytes that this stream has charged to the memory quota."""
         self.remote_ended = self.local_ended = self.is_closed = False
         self.discards = False
-        """Whether what still comes is of no use to anybody."""
+        """True if further incoming data is discarded."""
         self.content_left: int | None = None
-        """Bytes of DATA that are still to come, if the peer's headers say how many there are."""
+        """The DATA bytes still expected according to `content-length`, or None without that header."""
         self._partial: ReceiveBuffer | None = None
         self._unsent: deque[memoryview] | None = None
         self._ending: bytes | None = None
 
-    # ---- what subclasses do with it ----------------------------------------------------------------------------------
+    # ---- event hooks ---------------------------------------------------------------------------------------
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """A whole message is here. Raises `MessageRefused`."""
+        """Handle a complete message. May raise `MessageRejected`."""
         raise NotImplementedError
 
     def on_end(self) -> None:
-        """The peer has ended its side; every message was delivered before."""
+        """Handle the peer's END_STREAM, after all its messages have been delivered."""
         raise NotImplementedError
 
-    def on_refused(self, refused: MessageRefused) -> None:
-        """What the peer sends is not taken in; nothing more of it is delivered."""
+    def on_refused(self, error: MessageRefused) -> None:
+        """Handle a rejected message. No further messages are delivered."""
         raise NotImplementedError
 
-    def on_reset(self, code: int | None, why: str) -> None:
-        """The stream is over: the peer reset it, or (None) the connection is lost."""
+    def on_reset(self, code: int | None, reason: str) -> None:
+        """Handle a reset with an HTTP/2 error code, or the loss of the connection if `code` is None."""
         raise NotImplementedError
 
     def on_writable(self) -> None:
-        """All that waited has left."""
+        """Handle the send queue becoming empty."""
 
     def on_local_end(self) -> None:
-        """The end of our side has left."""
+        """Handle our END_STREAM having been added to the connection's output."""
 
     def hold(self, size: int) -> None:
-        """So many bytes more (negative: less) are kept. That may be too much, and end the connection."""
+        """Charge `size` bytes to the memory quota, or release them if negative.
+
+        Exceeding the quota may close this stream's connection before the method returns.
+        """
         if self.is_closed:
             return
         self.held += size
         connection = self.connection
-        if connection.holds_nothing:
+        if connection.quota_released:
             return
-        connection.held += size  # (As `connection.hold`, which this spares each call.)
+        connection.held += size  # `Connection.charge` is inlined here, because this runs for every call.
         memory = connection.memory
         memory.held += size
         if size > 0 and memory.held > memory.limit:
             memory.make_room()
 
-    # ---- inward ------------------------------------------------------------------------------------------------------
+    # ---- receiving -----------------------------------------------------------------------------------------
 
     def receive(self, payload: bytes, size: int, ended: bool) -> None:
-        """A DATA frame's payload; `size` counts its padding. Raises `frames.ProtocolError` for more than the window."""
+        """Process the payload of a DATA frame. `size` includes the padding.
+
+        Raises `ProtocolError` if the frame exceeds the flow-control window or follows END_STREAM.
+        """
         self.receive_window -= size
         if self.receive_window < 0:
             raise frames.ProtocolError(
-                frames.FLOW_CONTROL_ERROR, f"stream {self.id}: more data than its window allows"
+                frames.FLOW_CONTROL_ERROR, f"DATA frame exceeds the flow-control window of stream {self.id}"
             )
         if self.remote_ended:
-            raise frames.ProtocolError(frames.STREAM_CLOSED, f"stream {self.id}: data after its end")
+            raise frames.ProtocolError(
+                frames.STREAM_CLOSED, f"DATA frame after END_STREAM on stream {self.id}"
+            )
         if ended:
             self.remote_ended = True
         if self.discards:
@@ -154,7 +166,7 @@ class Stream(Generic[AnyConnection]):
         if self.content_left is not None:
             self.content_left -= len(payload)
             if self.content_left < 0 or (ended and self.content_left):
-                self.refuse_content()
+                self.reset_for_content_length()
                 return
         try:
             length = len(payload) - PREFIX_SIZE
@@ -169,23 +181,23 @@ class Stream(Generic[AnyConnection]):
                 self._assemble(payload)
             if ended:
                 self._end_receiving()
-        except MessageRefused as refused:
-            self._forget_partial()
-            self.on_refused(refused)
+        except MessageRefused as error:
+            self._discard_partial()
+            self.on_refused(error)
 
-    def refuse_content(self) -> None:
-        """There is less or more DATA than the headers say: the message is malformed (RFC 9113 §8.1.1)."""
-        self.connection.refuse(self.id, frames.PROTOCOL_ERROR, CONTENT_OF_WRONG_LENGTH)
+    def reset_for_content_length(self) -> None:
+        """Reset the stream because its DATA does not match `content-length` (RFC 9113 §8.1.1)."""
+        self.connection.refuse(self.id, frames.PROTOCOL_ERROR, CONTENT_LENGTH_MISMATCH)
 
     def _end_receiving(self) -> None:
         if self.is_closed or self in self.connection.postponed:
             return
         if self._partial is not None:
-            raise MessageRefused(INTERNAL, "the stream ended within a message")
+            raise MessageRefused(INTERNAL, "the stream ended in the middle of a message")
         self.on_end()
 
     def go_on(self) -> None:
-        """Looks at the messages that were put off when the connection's turn was over."""
+        """Deliver the messages that were deferred when the connection used up its work budget."""
         self.connection.postponed.pop(self, None)
         if self.is_closed:
             return
@@ -196,9 +208,9 @@ class Stream(Generic[AnyConnection]):
                 self._end_receiving()
             else:
                 self.replenish()
-        except MessageRefused as refused:
-            self._forget_partial()
-            self.on_refused(refused)
+        except MessageRefused as error:
+            self._discard_partial()
+            self.on_refused(error)
 
     def _assemble(self, payload: bytes) -> None:
         size = len(payload)
@@ -215,12 +227,12 @@ class Stream(Generic[AnyConnection]):
         else:
             self.missing = 0
             self._deliver(partial)
-        # Also behind a whole message: a peer that has no window left may be unable to say that it was the last (Node's HTTP/2
-        # sends an empty DATA frame before the trailers, and waits for a window even for that).
+        # Replenish after a complete message too, because a peer with an empty window may be unable to end the
+        # stream. Node.js sends an empty DATA frame before its trailers, and waits for credit even for that.
         self.replenish()
 
     def _deliver(self, partial: ReceiveBuffer) -> None:
-        """The messages that are whole."""
+        """Deliver the complete messages in the buffer, within the connection's work budget."""
         connection = self.connection
         while (head := partial.prefix(PREFIX_SIZE)) is not None:
             if connection.work >= limits.WORK_PER_TURN_MAX:
@@ -247,21 +259,21 @@ class Stream(Generic[AnyConnection]):
         if not partial.size:
             self._partial = None
 
-    def _forget_partial(self) -> None:
+    def _discard_partial(self) -> None:
         if self._partial is not None:
             self.hold(-self._partial.size)
             self._partial = None
         self.release_grant()
 
     def release_grant(self) -> None:
-        """The message for which room was made is here, or will not come."""
+        """Release the extra credit for a large message that has arrived or was abandoned."""
         if self.granted:
             granted = self.granted
             self.granted = 0
             self.connection.large_messages.give_back(granted)
 
     def replenish(self) -> None:
-        """Gives the peer back what was read, and lets the rest of a large message in."""
+        """Send WINDOW_UPDATE for consumed data, and request extra credit for a large message if needed."""
         if self.remote_ended or self.is_closed or self.connection.closed is not None:
             return
         if (
@@ -276,15 +288,18 @@ class Stream(Generic[AnyConnection]):
             self.receive_window += credit
             self.connection.put(frames.window_update(self.id, credit))
 
-    # ---- outward -----------------------------------------------------------------------------------------------------
+    # ---- sending -------------------------------------------------------------------------------------------
 
     @property
     def is_blocked(self) -> bool:
-        """Whether something waits for a window or for the socket."""
+        """True if data is queued because of flow control or backpressure."""
         return self._unsent is not None
 
     def send(self, message: bytes, compressed: int = 0, ends: bool = False) -> bool:
-        """Sends a message; False: it waits, and `on_writable` follows. `ends`: it is the last."""
+        """Send a message, and end the stream if `ends` is set.
+
+        Return False if the message was queued. `on_writable` is called when the queue has drained.
+        """
         if self.is_closed or self.local_ended:
             return True
         connection = self.connection
@@ -307,14 +322,14 @@ class Stream(Generic[AnyConnection]):
             return True
         if self._unsent is None:
             self._unsent = deque()
-        # The prefix leaves with the first frame's worth; the rest is not copied.
+        # Only the first frame is copied, to join it with the prefix.
         first = prefix(len(message), compressed) + message[: connection.frame_size_max - PREFIX_SIZE]
         for part in (memoryview(first), memoryview(message)[connection.frame_size_max - PREFIX_SIZE :]):
             if part:
                 self._unsent.append(part)
                 self.hold(len(cast(bytes, part.obj)))
                 if self._unsent is None:
-                    return True  # That was too much, and the connection is over.
+                    return True  # The memory quota was exceeded, and the connection is closed.
         if ends:
             self.end(b"")
         if not self.is_closed:
@@ -322,7 +337,10 @@ class Stream(Generic[AnyConnection]):
         return self._unsent is None
 
     def end(self, last: bytes) -> None:
-        """Ends our side: `last` is the whole frame that says so, b"" for an empty DATA frame; waits behind what is unsent."""
+        """End our side of the stream, after any queued data.
+
+        `last` is the encoded frame that carries END_STREAM, or b"" for an empty DATA frame.
+        """
         if self.is_closed:
             return
         self.local_ended = True
@@ -333,24 +351,24 @@ class Stream(Generic[AnyConnection]):
         self.on_local_end()
 
     def pump(self) -> bool:
-        """Sends a turn's worth of what waits; True: there is more, and only the connection holds it up."""
+        """Send one round of queued data. Return True if more is queued and the stream's window allows it."""
         connection = self.connection
         unsent = self._unsent
         if unsent is None:
             return False
-        turn = limits.SENT_FRAME_SIZE_BYTES_MAX
+        budget = limits.SENT_FRAME_SIZE_BYTES_MAX
         while unsent:
             chunk = unsent[0]
             size = min(len(chunk), self.send_window, connection.send_window, connection.frame_size_max)
-            if size <= 0 or not connection.is_writable or turn <= 0:
+            if size <= 0 or not connection.is_writable or budget <= 0:
                 return self.send_window > 0
             self.send_window -= size
             connection.send_window -= size
-            turn -= size
+            budget -= size
             connection.has_sent = True
             if size == len(chunk):
                 unsent.popleft()
-                self.hold(-len(cast(bytes, chunk.obj)))  # A part of it keeps all of it.
+                self.hold(-len(cast(bytes, chunk.obj)))  # A memoryview keeps its whole buffer alive.
             else:
                 unsent[0] = chunk[size:]
             connection.put_data(frames.head(DATA, 0, self.id, size), chunk[:size])
@@ -363,7 +381,7 @@ class Stream(Generic[AnyConnection]):
         return False
 
     def close(self) -> None:
-        """Forgets the stream: nothing is sent or delivered any more."""
+        """Close the stream and release its buffers. Nothing is sent or delivered afterwards."""
         if self.is_closed:
             return
         if self.held:

@@ -1,9 +1,9 @@
-"""Between a socket and its `Link`: hands bytes to OpenSSL, and takes them back. All of the protocol is OpenSSL's.
+"""A TLS layer between a socket transport and an `H2Protocol`, built on OpenSSL's memory BIOs.
 
-The event loops' own layers compute a handshake on the loop, some milliseconds in which nobody is served, and keep a buffer of
-256 KiB for each connection.
+The TLS layers of asyncio and uvloop run the handshake on the event loop, which blocks it for milliseconds,
+and keep a 256 KiB buffer per connection. This layer can run the handshake in a thread and has no such buffer.
 
-Invariant: the link hears nothing, and can say nothing, before the handshake has succeeded.
+Invariant: the application protocol neither receives nor sends data before the handshake has succeeded.
 """
 
 from __future__ import annotations
@@ -17,34 +17,38 @@ from contextlib import suppress
 from typing import Any, cast
 
 RECORD_SIZE_BYTES_MAX = 16_384
-"""RFC 8446, section 5.1. A read of so many leaves nothing of a record behind."""
+"""The largest TLS record (RFC 8446 §5.1). A read of this size always consumes a whole record."""
 ALERT_SECONDS_MAX = 1.0
 """The time that a server waits for a rejected client to read the alert and close the connection."""
 
 
 class Tls(asyncio.Protocol, asyncio.Transport):
-    """The socket's protocol, and the link's transport. Connect it, `shake_hands`, then have it `carry` a link."""
+    """Acts as the protocol of a socket and as the transport of an application protocol.
+
+    Connect it to a socket, await `handshake`, and then `attach` the application protocol.
+    """
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
-        """`server_name`: what the other side's certificate must say; None: this is the server."""
+        """Create the layer. A client passes the `server_name` to verify, and a server passes None."""
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
-        self._link: asyncio.Protocol | None = None
+        self._protocol: asyncio.Protocol | None = None
         self._early = bytearray()
-        self._has_news = asyncio.Event()
-        """What comes during the handshake, whose thread may be at the other buffers."""
+        """Bytes received during the handshake, whose thread may be using the BIOs."""
+        self._socket_event = asyncio.Event()
         self._has_ended = False
         self._error: Exception | None = None
         self.handshake_s = 0.0
-        """Processor time."""
+        """The CPU time that the handshake took, in seconds."""
 
     async def shake_hands(
         self, executor: Executor | None = None, check: Callable[[ssl.SSLObject], None] | None = None
     ) -> None:
-        """Perform the handshake, in `executor` if one is given. `check` may then reject the peer by raising OSError.
+        """Perform the handshake, in `executor` if one is given.
 
-        Raises OSError, such as `ssl.SSLError`; the socket is closed then.
+        `check` may then reject the peer by raising OSError. If the handshake fails, this closes the socket
+        and raises OSError, for example `ssl.SSLError`.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -67,19 +71,20 @@ class Tls(asyncio.Protocol, asyncio.Transport):
     async def _close_with_alert(self) -> None:
         """Send the alert that says why the handshake failed, and close the socket.
 
-        In TLS 1.3 a client sends data before the server has checked its certificate. Closing a socket with unread data resets
-        the connection, and the client may lose the alert. So a server discards what arrives until the client closes.
+        In TLS 1.3 a client sends data before the server has checked its certificate. Closing a socket with
+        unread data resets the connection, and the client may lose the alert. A server therefore discards
+        incoming data until the client closes.
         """
         try:
             self._send()
             if self._tls.server_side and not self._socket.is_closing():
                 self._has_ended = True
-                self._has_news.clear()
+                self._socket_event.clear()
                 self._socket.resume_reading()
                 with suppress(OSError):  # This includes the TimeoutError.
                     self._socket.write_eof()
                     async with asyncio.timeout(ALERT_SECONDS_MAX):
-                        await self._has_news.wait()
+                        await self._socket_event.wait()
         finally:
             self._socket.close()
 
@@ -94,8 +99,8 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         return True
 
     async def _receive(self) -> None:
-        await self._has_news.wait()
-        self._has_news.clear()
+        await self._socket_event.wait()
+        self._socket_event.clear()
         self._check_open()
         self._incoming.write(self._early)
         self._early.clear()
@@ -105,11 +110,11 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if self._socket.is_closing():
             raise ConnectionResetError("the connection was closed during the TLS handshake")
 
-    def carry(self, link: asyncio.Protocol) -> None:
-        """From now on; in the same turn of the event loop as the handshake's end."""
-        self._link = link
+    def carry(self, protocol: asyncio.Protocol) -> None:
+        """Attach the application protocol. Call this in the loop iteration in which the handshake ends."""
+        self._protocol = protocol
         self._socket.resume_reading()
-        link.connection_made(self)
+        protocol.connection_made(self)
         self.data_received(bytes(self._early))
         self._early.clear()
 
@@ -118,22 +123,22 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         if data and not self._socket.is_closing():
             self._socket.write(data)
 
-    # ---- `asyncio.Protocol` ------------------------------------------------------------------------------------------
+    # ---- `asyncio.Protocol` --------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The socket is open."""
+        """Store the socket's transport."""
         self._socket = cast(asyncio.Transport, transport)
 
     def data_received(self, data: bytes) -> None:
-        """The link gets what whole records say. One that is not authentic ends the connection."""
-        link = self._link
+        """Decrypt the complete records and pass them on. An invalid record aborts the connection."""
+        protocol = self._protocol
         incoming = self._incoming
         if self._has_ended:
             return
-        if link is None:
+        if protocol is None:
             self._early += data
             self._socket.pause_reading()
-            self._has_news.set()
+            self._socket_event.set()
             return
         incoming.write(data)
         parts = []
@@ -148,45 +153,44 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             self._error = error
             self.abort()
             return
-        if (
-            self._outgoing.pending > RECORD_SIZE_BYTES_MAX
-        ):  # TLS's own answers leave with the next write, and are few.
+        # TLS-level replies are sent with the next write. A normal peer causes only a few of them.
+        if self._outgoing.pending > RECORD_SIZE_BYTES_MAX:
             self.abort()
             return
-        if said := b"".join(parts):
-            link.data_received(said)
+        if plaintext := b"".join(parts):
+            protocol.data_received(plaintext)
         if not is_open:
-            link.eof_received()
+            protocol.eof_received()
             self.close()
 
     def eof_received(self) -> None:
-        """With or without a goodbye: HTTP/2 knows by itself what was cut short."""
-        if self._link is not None:
-            self._link.eof_received()
+        """Pass on the EOF. No close_notify is required, because HTTP/2 detects truncation itself."""
+        if self._protocol is not None:
+            self._protocol.eof_received()
 
     def connection_lost(self, error: Exception | None) -> None:
-        """The socket is closed."""
-        link = self._link
-        self._link = None
+        """Wake a pending handshake, and notify the application protocol."""
+        protocol = self._protocol
+        self._protocol = None
         self._has_ended = True
-        self._has_news.set()
-        if link is not None:
-            link.connection_lost(self._error or error)
+        self._socket_event.set()
+        if protocol is not None:
+            protocol.connection_lost(self._error or error)
 
     def pause_writing(self) -> None:
-        """The peer reads too slowly."""
-        if self._link is not None:
-            self._link.pause_writing()
+        """Ask the application protocol to stop writing."""
+        if self._protocol is not None:
+            self._protocol.pause_writing()
 
     def resume_writing(self) -> None:
-        """It has read."""
-        if self._link is not None:
-            self._link.resume_writing()
+        """Let the application protocol write again."""
+        if self._protocol is not None:
+            self._protocol.resume_writing()
 
-    # ---- `asyncio.Transport`, as far as a link uses it ---------------------------------------------------------------
+    # ---- the part of `asyncio.Transport` that `H2Protocol` uses --------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        """Nothing waits here: all is in the socket's buffer afterwards."""
+        """Encrypt `data` and write it to the socket. This layer buffers no output."""
         try:
             written = self._tls.write(data)
             while written < len(data):
@@ -196,52 +200,52 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             self.abort()
         self._send()
 
-    def _say_goodbye(self) -> None:
+    def _send_close_notify(self) -> None:
         if not self._has_ended:
             self._has_ended = True
-            with suppress(ssl.SSLError):  # (It would like to hear the peer's.)
+            with suppress(ssl.SSLError):  # `unwrap` raises because the peer's close_notify has not arrived.
                 self._tls.unwrap()
             self._send()
 
     def write_eof(self) -> None:
-        """What comes afterwards is dropped."""
-        self._say_goodbye()
+        """Send close_notify and half-close the socket. Data received afterwards is discarded."""
+        self._send_close_notify()
         self._socket.write_eof()
 
     def close(self) -> None:
-        """Once all is written."""
-        self._say_goodbye()
+        """Send close_notify, and close the socket once its output is written."""
+        self._send_close_notify()
         self._socket.close()
 
     def abort(self) -> None:
-        """At once."""
+        """Close the socket immediately."""
         self._has_ended = True
         self._socket.abort()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """The socket's, and "ssl_object"."""
+        """Return the TLS object for "ssl_object", and the socket's information for other names."""
         return self._tls if name == "ssl_object" else self._socket.get_extra_info(name, default)
 
     def is_closing(self) -> bool:
-        """The socket's."""
+        """Return True if the socket is closing or closed."""
         return self._socket.is_closing()
 
     def can_write_eof(self) -> bool:
-        """The socket's."""
+        """Return True if the socket supports half-closing."""
         return self._socket.can_write_eof()
 
     def pause_reading(self) -> None:
-        """The socket's."""
+        """Pause reading from the socket."""
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
-        """The socket's."""
+        """Resume reading from the socket."""
         self._socket.resume_reading()
 
     def get_write_buffer_size(self) -> int:
-        """The socket's."""
+        """Return the size of the socket's write buffer in bytes."""
         return self._socket.get_write_buffer_size()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """The socket's."""
+        """Set the high- and low-water marks of the socket's write buffer."""
         self._socket.set_write_buffer_limits(high, low)

@@ -1,1 +1,1 @@
-"""Serving: ports, the connections that come to them, and their calls."""
+"""The gRPC server: listeners, server-side connections, and the calls on them."""

@@ -1,11 +1,12 @@
-"""One call, where it is served: from the request's headers to the trailers, whatever happens in between.
+"""The server side of a gRPC call, from the request headers to the trailers.
 
-The handler runs in a task of its own. The call ends once: by an answer, an error of the handler, the deadline, a reset, or the
-loss of the connection; what comes later is ignored. Invariants:
+A call is served by an inline handler or by a handler task. It ends with the first of these events: a
+response, a handler error, the deadline, a reset, or the loss of the connection. Later events are ignored.
 
-- Exactly one end: `is_over` is set before the trailers are put, and nothing is put after them.
-- A handler whose caller has gone is cancelled, also one that has not begun.
-- Nothing of a request is delivered after its end was refused.
+Invariants:
+- A call ends exactly once. `done` is set before the trailers are sent, and no message follows them.
+- The handler task is cancelled when the client goes away, even if it has not started yet.
+- No request message is delivered after the call has been rejected.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
 from kvwire.server import handler
-from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, refusal
-from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, whole_answer
+from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, validate_request
+from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, unary_response_frames
 from kvwire.server.servicer_context import ServicerContext
 
 if TYPE_CHECKING:
@@ -41,18 +42,19 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SMALL: Final = 4 * limits.KIB
-"""A request of so many bytes counts as a part of its call's overhead."""
+SMALL_REQUEST_BYTES: Final = 4 * limits.KIB
+"""Requests up to this size are covered by `CALL_OVERHEAD_BYTES` and are not charged separately."""
 
 
 class ServerCall(Stream["ServerConnection"]):
-    """The stream of a call, and the task that serves it."""
+    """A server-side stream together with the state of its call and its handler task."""
 
     __slots__ = (
         "_is_settled",
         "_timer",
         "callbacks",
         "deadline",
+        "decompressed_size",
         "drained",
         "encoding",
         "head",
@@ -64,19 +66,18 @@ class ServerCall(Stream["ServerConnection"]):
         "link",
         "message",
         "method",
-        "next_is_plain",
         "server",
+        "skip_next_compression",
         "task",
-        "unpacked_size",
-        "written_in_turn",
+        "writes_since_yield",
     )
 
-    def __init__(self, server: Server, link: Any, connection: ServerConnection, stream_id: int) -> None:
+    def __init__(self, server: Server, protocol: Any, connection: ServerConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id, server.options.receive_size_max)
         self.server = server
-        self.link = link
-        self.next_is_plain = False
-        self.written_in_turn = self.unpacked_size = 0
+        self.link = protocol
+        self.skip_next_compression = False
+        self.writes_since_yield = self.decompressed_size = 0
         self.is_over = self.is_cancelled = self.headers_sent = self._is_settled = False
         self.inbox: MessageQueue | None = None
         self.message: tuple[int, bytes] | None = None
@@ -90,46 +91,48 @@ class ServerCall(Stream["ServerConnection"]):
         server.in_flight += 1
         server.calls += 1
 
-    # ---- what the connection tells -----------------------------------------------------------------------------------
+    # ---- stream events -------------------------------------------------------------------------------------
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
-        """The call begins."""
+        """Validate the request headers, start the deadline and look up the method."""
         self.head = head
         self.remote_ended = ended
         self.hold(limits.CALL_OVERHEAD_BYTES + 3 * head.size)
         server = self.server
         if self.is_over:
             return
-        if not head.is_judged:
-            head.refusal = refusal(head)
-            head.is_judged = True
-        refused = head.refusal or (LIMIT_EXCEEDED if server.is_full else None)
-        if refused is not None:
-            if refused is LIMIT_EXCEEDED:
+        if not head.is_validated:
+            head.refusal = validate_request(head)
+            head.is_validated = True
+        rejection = head.refusal or (LIMIT_EXCEEDED if server.is_full else None)
+        if rejection is not None:
+            if rejection is LIMIT_EXCEEDED:
                 server.on_limit("calls")
-            self._refuse(refused)
+            self._reject(rejection)
             return
         if server.gate is not None and not server.gate(self):
             return
         if head.timeout is not None:
             now = server.loop.time()
             self.deadline = now + head.timeout
-            if not self.connection.looks_within(head.timeout, now, server.loop):
-                self.keep_deadline(now)
+            if not self.connection.sweeps_within(head.timeout, now, server.loop):
+                self.start_deadline_timer(now)
         if server.default_compression is not None:
             server.compress(self, server.default_compression)
         try:
             method = server.find(head)
         except Exception as error:
-            logger.exception("a generic handler failed to look %s up", self.path)
+            logger.exception("a generic handler failed while looking up method %s", self.path)
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
             return
         if method is None:
             self.inbox = MessageQueue(self)
             if ended:
-                self._refuse_method()
+                self._reject_unknown_method()
             else:
-                self._set_timer(server.loop.call_later(limits.UNKNOWN_METHOD_SECONDS, self._refuse_method))
+                self._set_timer(
+                    server.loop.call_later(limits.UNKNOWN_METHOD_SECONDS, self._reject_unknown_method)
+                )
             return
         self.method = method
         if method.request_streaming and method.prompt is None:
@@ -138,50 +141,52 @@ class ServerCall(Stream["ServerConnection"]):
                 self.inbox.end()
             self._start()
         elif ended:
-            self._on_no_more()
+            self._on_end_without_message()
 
-    def keep_deadline(self, now: float) -> None:
-        """By a timer of its own, from now on."""
+    def start_deadline_timer(self, now: float) -> None:
+        """Start a dedicated timer for the deadline, unless there is one already."""
         if self.deadline is not None and self._timer is None and not self._is_settled:
             self._timer = self.server.loop.call_later(
                 min(self.deadline - now, limits.TIMER_SECONDS_MAX), self._on_deadline
             )
 
-    def _refuse_method(self) -> None:
+    def _reject_unknown_method(self) -> None:
         self.finish(UNIMPLEMENTED, "Method not found!")
 
-    def _refuse(self, refusal: Rejection) -> None:
-        if not refusal.http_status:
-            self.initial_metadata = refusal.fields
-            self.finish(refusal.code, refusal.details)
+    def _reject(self, rejection: Rejection) -> None:
+        if not rejection.http_status:
+            self.initial_metadata = rejection.fields
+            self.finish(rejection.code, rejection.details)
             return
-        self.is_over = True  # What is not gRPC is answered in HTTP.
+        self.is_over = True  # A request that is not gRPC gets a plain HTTP status.
         self.connection.rate_limits.on_control()
-        self.end(self.connection.header_frames(self.id, encode(b":status", refusal.http_status), END_STREAM))
+        self.end(
+            self.connection.header_frames(self.id, encode(b":status", rejection.http_status), END_STREAM)
+        )
 
     def on_request_too_large(self, error: HeadersTooLarge, ended: bool) -> None:
-        """The call's metadata is above the limit."""
+        """Reject a call whose metadata exceeds the limit."""
         self.remote_ended = ended
         self.finish(RESOURCE_EXHAUSTED, str(error))
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """A message of the request."""
+        """Queue a request message, pass it to the inline handler, or store it until the request ends."""
         if self.is_over:
             return
         if self.inbox is not None:
             self.inbox.put(compressed, message)
         elif self.method.request_streaming:
-            self._prompt(compressed, message)
+            self._run_inline(compressed, message)
             self.replenish()
         elif self.message is not None:
             self.finish(UNIMPLEMENTED, "More than one request message.")
         else:
             self.message = (compressed, message)
-            if len(message) > SMALL:
-                self.hold(len(message))  # Until the call is over: the handler has it.
+            if len(message) > SMALL_REQUEST_BYTES:
+                self.hold(len(message))  # The handler keeps the message until the call ends.
 
     def on_end(self) -> None:
-        """The caller has sent everything."""
+        """Handle the end of the request, and dispatch a unary request to its handler."""
         if self.discards:
             self.close()
             return
@@ -190,25 +195,27 @@ class ServerCall(Stream["ServerConnection"]):
         if self.inbox is not None:
             self.inbox.end()
             if self.task is None:
-                self._refuse_method()
+                self._reject_unknown_method()
         elif self.message is None:
-            self._on_no_more()
-        elif self.method.prompt is None or self.message[0] or not self._prompt(*self.message):
-            self._start()  # Not before: the request may still turn out to be malformed, or two.
+            self._on_end_without_message()
+        elif self.method.prompt is None or self.message[0] or not self._run_inline(*self.message):
+            # The handler starts only now, because the request could have been malformed or had a second
+            # message.
+            self._start()
 
-    def _on_no_more(self) -> None:
-        """The request ends without a message, or without another one."""
+    def _on_end_without_message(self) -> None:
+        """Handle a request that ends with no message left to dispatch."""
         if self.method.request_streaming:
             self.finish(OK)
         else:
             self.finish(UNIMPLEMENTED, "Missing request message.")
 
-    def _prompt(self, compressed: int, message: bytes) -> bool:
-        """Has a message served at once; False: somebody else must."""
+    def _run_inline(self, compressed: int, message: bytes) -> bool:
+        """Run the inline handler. Return False if the async handler must serve the call instead."""
         prompt = self.method.prompt
         assert prompt is not None
         if compressed:
-            self.finish(UNIMPLEMENTED, f"{self.path} takes no compressed messages")
+            self.finish(UNIMPLEMENTED, f"{self.path} does not accept compressed messages")
             return True
         try:
             return prompt(self, message)
@@ -217,30 +224,32 @@ class ServerCall(Stream["ServerConnection"]):
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
             return True
 
-    def on_refused(self, refused: MessageRefused) -> None:
-        """What the caller sends is not taken in."""
-        if refused.code == RESOURCE_EXHAUSTED:
+    def on_refused(self, error: MessageRefused) -> None:
+        """End the call because a request message was rejected."""
+        if error.code == RESOURCE_EXHAUSTED:
             self.server.on_limit("message_size")
-        self._abandon(refused.code, of_server(refused))
+        self._abandon(error.code, of_server(error))
 
-    def on_reset(self, code: int | None, why: str) -> None:
-        """The caller has gone."""
-        self.next_is_plain = False
-        self.written_in_turn = self.unpacked_size = 0
+    def on_reset(self, code: int | None, reason: str) -> None:
+        """Cancel the call because the stream was reset or the connection was lost."""
+        self.skip_next_compression = False
+        self.writes_since_yield = self.decompressed_size = 0
         self.is_over = self.is_cancelled = True
         self.close()
         self._cancel()
 
     def on_writable(self) -> None:
-        """What waited has left."""
+        """Wake the tasks that wait for the send queue to drain."""
         drained = self.drained
         self.drained = None
         if drained is not None and not drained.done():
             drained.set_result(None)
 
     def on_local_end(self) -> None:
-        """The trailers have left. The caller gets a while to end its side, too: grpcio's client takes a reset right behind the
-        trailers for an error."""
+        """Close the stream after the trailers, or linger if the client has not ended its side.
+
+        grpcio's client reports an error if RST_STREAM immediately follows the trailers.
+        """
         if self.remote_ended:
             self.close()
             return
@@ -255,7 +264,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.close()
 
     def close(self) -> None:
-        """Forgets the call."""
+        """Close the stream and release the call's resources."""
         if self.is_closed:
             return
         super().close()
@@ -267,7 +276,7 @@ class ServerCall(Stream["ServerConnection"]):
         self._timer = timer
 
     def _settle(self) -> None:
-        """The call is over, if its stream is not."""
+        """Release the call's resources, once. The stream may stay open a little longer."""
         if self._timer is not None:
             self._set_timer(None)
         if self._is_settled:
@@ -278,17 +287,20 @@ class ServerCall(Stream["ServerConnection"]):
         if self.drained is not None:
             self.on_writable()
         if self.task is None and self.callbacks is not None:
-            self.call_back(None)
+            self.run_done_callbacks(None)
         self.server.on_call_closed()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """`callback(context)` follows when the call is over; without a handler's task there is no context."""
+        """Register `callback(context)` to run when the call ends. Without a handler task, it gets None."""
         if self.callbacks is None:
             self.callbacks = []
         self.callbacks.append(callback)
 
-    def call_back(self, context: ServicerContext | None) -> None:
-        """Run the done callbacks. The call does not keep its context, because the two would form a reference cycle."""
+    def run_done_callbacks(self, context: ServicerContext | None) -> None:
+        """Run the done callbacks.
+
+        The context is passed in, because storing it in the call would create a reference cycle.
+        """
         callbacks = self.callbacks or []
         self.callbacks = None
         for callback in callbacks:
@@ -301,34 +313,35 @@ class ServerCall(Stream["ServerConnection"]):
         self._timer = None
         self.is_cancelled = True
         self._abandon(DEADLINE_EXCEEDED, "Deadline Exceeded")
-        if not self.is_closed and self._ending is not None:  # The trailers could not leave any more.
+        if not self.is_closed and self._ending is not None:  # The trailers are stuck behind queued data.
             self.connection.put(frames.rst_stream(self.id, frames.CANCEL))
         self.close()
-        self.connection.rate_limits.expect_late(0)  # The caller's own deadline passes, too.
+        # The client's deadline expires too, so it may send a reset.
+        self.connection.rate_limits.expect_late(0)
 
     def shut_down(self, details: str) -> None:
-        """The server stops, and waits no longer."""
+        """Cancel the call with UNAVAILABLE because the server's grace period has ended."""
         self.is_cancelled = True
         self._abandon(UNAVAILABLE, details)
 
     def _abandon(self, code: int, details: str) -> None:
-        """Ends the call, whatever its handler does."""
+        """End the call with a status and cancel its handler."""
         self.finish(code, details)
         self._cancel()
 
     def _cancel(self) -> None:
         if self.task is not None and not self.task.done():
-            self.server.unwind(self.task)
+            self.server.cancel_handler(self.task)
 
-    # ---- the handler -------------------------------------------------------------------------------------------------
+    # ---- the handler ---------------------------------------------------------------------------------------
 
     @property
     def path(self) -> str:
-        """The method's full name, with its slashes."""
+        """The full method name, such as "/package.Service/Method"."""
         return self.head.path.decode("latin-1")
 
     def serve(self) -> None:
-        """Has the method's handler serve the call: what a prompt took, and cannot serve after all."""
+        """Fall back to the async handler for a call that the inline handler accepted but cannot complete."""
         self._start()
 
     def _start(self) -> None:
@@ -336,13 +349,17 @@ class ServerCall(Stream["ServerConnection"]):
             self.task = self.server.loop.create_task(handler.run(self))
 
     def serialized(self, response: Any) -> bytes:
-        """A response's bytes, none for None. Raises `Refused`, TypeError, and what the serializer raises."""
+        """Serialize a response. None becomes an empty message.
+
+        Raises `CallRejected` if it is too large, TypeError if it is not bytes, and any error of the
+        serializer.
+        """
         serialize = self.method.serialize
         data = serialize(response) if serialize is not None and response is not None else response
         if data is None:
             return b""
         if not isinstance(data, bytes):
-            raise TypeError(f"{self.path} answers {type(data).__name__}, not bytes")
+            raise TypeError(f"the response of {self.path} must serialize to bytes, not {type(data).__name__}")
         size_max = self.server.options.send_size_max
         if size_max is not None and len(data) > size_max:
             raise Refused(
@@ -350,10 +367,10 @@ class ServerCall(Stream["ServerConnection"]):
             )
         return data
 
-    # ---- the answer --------------------------------------------------------------------------------------------------
+    # ---- the response --------------------------------------------------------------------------------------
 
     def answer(self, response: Any, context: ServicerContext) -> None:
-        """The one response of a call, with its status; nearly always in one buffer."""
+        """Finish a call with its single response and the status that the handler set on `context`."""
         if context.failed:
             self.finish_with(context)
             return
@@ -366,7 +383,7 @@ class ServerCall(Stream["ServerConnection"]):
         self.finish_with(context)
 
     def respond(self, data: bytes) -> None:
-        """The same of what is serialised, with OK and nothing else."""
+        """Finish a call with one serialized response and status OK, in a single buffer if possible."""
         if self.is_over:
             return
         size = len(data) + PREFIX_SIZE
@@ -385,27 +402,27 @@ class ServerCall(Stream["ServerConnection"]):
             connection.send_window -= size
             self.is_over = self.local_ended = True
             connection.has_sent = True
-            connection.put(whole_answer(self.id, data))
+            connection.put(unary_response_frames(self.id, data))
             self.on_local_end()
             return
         self.post(data)
         self.finish(OK)
 
     def post(self, data: bytes) -> None:
-        """Sends a serialised response, behind what waits to be sent."""
+        """Send one serialized response of a stream, without waiting for flow control."""
         if not self.is_over:
             self.send_headers()
             self.send_framed(data)
 
     def send_framed(self, data: bytes) -> bool:
-        """Sends a serialised response, compressed if that was chosen; False: it waits."""
-        if self.encoding == compression.IDENTITY or self.next_is_plain:
-            self.next_is_plain = False
+        """Send a serialized response, compressed if that is enabled. Return False if it was queued."""
+        if self.encoding == compression.IDENTITY or self.skip_next_compression:
+            self.skip_next_compression = False
             return self.send(data)
         return self.send(compression.compress(data, self.encoding), 1)
 
     def send_headers(self) -> None:
-        """Sends the initial metadata, once."""
+        """Send the initial metadata, unless it has been sent already."""
         if not self.headers_sent:
             self.headers_sent = True
             block = RESPONSE + self.initial_metadata
@@ -413,29 +430,33 @@ class ServerCall(Stream["ServerConnection"]):
                 block += encode(b"grpc-encoding", self.encoding)
             self.connection.put(self.connection.header_frames(self.id, block, 0))
 
-    def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
-        """For a flood of small requests: the next calls of this method on this connection end with these `trailers` where
-        `is_wanted(now)` says so. They cost next to nothing, and no gate or handler sees them."""
-        if self.message is not None and len(self.message[1]) <= SMALL:
+    def shed_alike(self, trailer_block: bytes, should_shed: Callable[[float], bool]) -> None:
+        """Shed further calls of this method on this connection, to survive a flood of small requests.
+
+        While `should_shed(now)` returns True, calls are rejected with `trailer_block` as soon as their
+        headers arrive. That is very cheap, and neither the header filter nor a handler sees them. This does
+        nothing if the current request is not small.
+        """
+        if self.message is not None and len(self.message[1]) <= SMALL_REQUEST_BYTES:
             self.connection.shedding[self.head.path] = Shedding(
-                ending, is_wanted, self.connection.received_at
+                trailer_block, should_shed, self.connection.received_at
             )
 
     def finish_with(self, context: ServicerContext) -> None:
-        """Ends the call with what its handler said."""
+        """End the call with the status that the handler set on `context`."""
         code = context.status
         self.finish(code, context.message if code else "", context.trailing)
 
     def finish(self, code: int, details: str = "", metadata: Any = ()) -> None:
-        """Ends the call with a status, behind what waits to be sent."""
+        """End the call with a status. The trailers are sent after any queued responses."""
         if self.is_over:
             return
         self.is_over = True
         try:
             block = trailers(code, details, metadata)
         except Exception as error:
-            logger.exception("trailing metadata of %s cannot be sent", self.path)
-            block = trailers(INTERNAL, f"trailing metadata cannot be sent: {error}", ())
+            logger.exception("failed to encode the trailing metadata of %s", self.path)
+            block = trailers(INTERNAL, f"failed to encode the trailing metadata: {error}", ())
         if not self.headers_sent:
             block = RESPONSE + self.initial_metadata + block
         self.end(self.connection.header_frames(self.id, block, END_STREAM))

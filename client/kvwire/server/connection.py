@@ -1,4 +1,4 @@
-"""The server's role: the peer's preface, streams that the peer opens, pings that come too often, going away."""
+"""The server side of an HTTP/2 connection: the client preface, new streams, ping policy and GOAWAY."""
 
 from __future__ import annotations
 
@@ -12,32 +12,34 @@ from kvwire.core.frames import PREFACE, ProtocolError
 from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import MemoryQuota
-from kvwire.core.stream import CONTENT_OF_WRONG_LENGTH
+from kvwire.core.stream import CONTENT_LENGTH_MISMATCH
 from kvwire.server.responses import Shedding
 
-LOOK_SECONDS_MIN: Final = 0.1
-LOOK_SECONDS_MAX: Final = 1.0
+SWEEP_SECONDS_MIN: Final = 0.1
+SWEEP_SECONDS_MAX: Final = 1.0
 FLOOD_WORK: Final = 3 * limits.WORK_PER_TURN_MAX
-"""More frames a turn, of a read of which calls were shed: those cost little, and a refusal should not have to queue."""
-FOR_STRANGERS: Final = (
-    b"This port speaks gRPC, which needs HTTP/2, without TLS unless it was set up.\n"
-    b"Call it by a gRPC client, such as grpcurl; a load balancer may check it by TCP or by gRPC's health checks.\n"
+"""The extra work budget per loop iteration while calls are being shed.
+
+Shed calls are cheap, and their rejections should not have to queue.
+"""
+NOT_HTTP2_BODY: Final = (
+    b"This port serves gRPC, which requires HTTP/2 (plaintext unless TLS is configured).\n"
+    b"Use a gRPC client such as grpcurl. Load balancers can use TCP or gRPC health checks.\n"
 )
 NOT_HTTP2: Final = (
-    b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s"
-    % (
-        len(FOR_STRANGERS),
-        FOR_STRANGERS,
-    )
-)
-"""For whoever speaks something else. HTTP/1 shows it to people; TLS clients say that this is not TLS."""
+    b"HTTP/1.1 505 HTTP Version Not Supported\r\n"
+    b"Content-Type: text/plain\r\n"
+    b"Content-Length: %d\r\n"
+    b"Connection: close\r\n\r\n%s"
+) % (len(NOT_HTTP2_BODY), NOT_HTTP2_BODY)
+"""The reply to an invalid preface. HTTP/1 clients display it, and TLS clients report that it is not TLS."""
 
 if TYPE_CHECKING:
     from kvwire.server.call import ServerCall
 
 
 class ServerConnection(Connection["ServerCall"]):
-    """One connection of a server."""
+    """An HTTP/2 connection that a server has accepted."""
 
     def __init__(
         self,
@@ -48,14 +50,17 @@ class ServerConnection(Connection["ServerCall"]):
         accept: Callable[[ServerConnection, int], ServerCall],
         ping_strikes_max: int = 2,
     ) -> None:
-        """`accept(connection, stream id)` makes the stream of a call. A ping may come every `ping_interval_s_min` seconds while
-        nothing else is answered; more than `ping_strikes_max` (0: any number) that come earlier end the connection."""
+        """Create a connection. `accept(connection, stream_id)` creates the call for a new stream.
+
+        While the server sends no headers or data, a PING within `ping_interval_s_min` seconds of the previous
+        one is a strike. More than `ping_strikes_max` strikes close the connection, and 0 allows any number.
+        """
         self._preface = PREFACE
-        self._look: asyncio.TimerHandle | None = None
-        self._look_at = 0.0
+        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._sweep_at = 0.0
         self._shed_at = -1.0
         self.shedding: dict[bytes, Shedding] = {}
-        """By path; see `ServerCall.shed_alike`."""
+        """The active load shedding by method path. See `ServerCall.shed_connection`."""
         self._streams_max = streams_max
         self._accept = accept
         self._ping_interval = ping_interval_s_min
@@ -64,32 +69,32 @@ class ServerConnection(Connection["ServerCall"]):
         self._ping_strikes_max = ping_strikes_max
         self.on_drained: Callable[[], None] = lambda: None
         self.on_limit: Callable[[str], None] = lambda limit: None
-        """Told which of `limits.COUNTED` the peer ran into."""
+        """Called with a name from `limits.LIMIT_NAMES` when the peer exceeds that limit."""
         super().__init__(memory, metadata_size_max, ((frames.MAX_CONCURRENT_STREAMS, streams_max),))
 
-    def _begin(self, announced: tuple[tuple[int, int], ...]) -> None:
-        """Says nothing yet: whoever connects may speak something else, or nothing."""
-        self._announced: tuple[tuple[int, int], ...] = announced
+    def _begin(self, role_settings: tuple[tuple[int, int], ...]) -> None:
+        """Defer the server preface until the client's arrives, because the client may not speak HTTP/2."""
+        self._deferred_settings: tuple[tuple[int, int], ...] = role_settings
 
-    def _greet(self) -> None:
-        if self._announced:
-            super()._begin(self._announced)
-            self._announced = ()
+    def _send_deferred_preface(self) -> None:
+        if self._deferred_settings:
+            super()._begin(self._deferred_settings)
+            self._deferred_settings = ()
 
     def receive(self, data: bytes, now: float) -> None:
-        """Takes what came from the peer; see `Connection.receive`."""
+        """Check the client preface, and process the bytes that follow it."""
         if self._preface and self.closed is None:
             awaited = self._preface
             part = data[: len(awaited)]
             if not awaited.startswith(part):
                 self.put(NOT_HTTP2)
-                self.lose("the client does not speak HTTP/2")
+                self.lose("the client did not send the HTTP/2 connection preface")
                 return
             self._preface = awaited[len(part) :]
             data = data[len(part) :]
             if self._preface:
                 return
-            self._greet()
+            self._send_deferred_preface()
         super().receive(data, now)
 
     def _frames(self, data: bytes, position: int) -> None:
@@ -97,29 +102,32 @@ class ServerConnection(Connection["ServerCall"]):
             self.work -= FLOOD_WORK
         super()._frames(data, position)
 
-    def _read_fields(self, fields: list[Field], begun: RequestHeaders | None) -> RequestHeaders:
-        return RequestHeaders(fields, begun)
+    def _read_fields(self, fields: list[Field], prefix: RequestHeaders | None) -> RequestHeaders:
+        return RequestHeaders(fields, prefix)
 
     def _is_idle(self, stream_id: int) -> bool:
         return stream_id > self.last_stream or not stream_id & 1
 
-    def _on_headers(self, stream_id: int, made: RequestHeaders, ended: bool) -> None:
+    def _on_headers(self, stream_id: int, headers: RequestHeaders, ended: bool) -> None:
         stream = self.streams.get(stream_id)
         if stream is not None:
             if not ended or stream.remote_ended:
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, "headers within a request")
+                self.refuse(stream_id, frames.PROTOCOL_ERROR, "unexpected HEADERS frame in a request")
             else:
-                stream.receive(b"", 0, True)  # Trailers of a request say nothing in gRPC.
-        elif self._opens(stream_id):
-            if made.malformed or (ended and made.content_length):
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, made.malformed or CONTENT_OF_WRONG_LENGTH)
-            elif not (self.shedding and self._sheds(stream_id, made.path)):
+                stream.receive(b"", 0, True)  # gRPC ignores request trailers.
+        elif self._admit_stream(stream_id):
+            if headers.malformed or (ended and headers.content_length):
+                self.refuse(stream_id, frames.PROTOCOL_ERROR, headers.malformed or CONTENT_LENGTH_MISMATCH)
+            elif not (self.shedding and self._maybe_shed(stream_id, headers.path)):
                 stream = self.streams[stream_id] = self._accept(self, stream_id)
-                stream.content_left = made.content_length
-                stream.on_request(made, ended)
+                stream.content_left = headers.content_length
+                stream.on_request(headers, ended)
 
-    def _sheds(self, stream_id: int, path: bytes) -> bool:
-        """Whether the call is refused by its headers. It never has a stream: its request is dropped as one that comes late."""
+    def _maybe_shed(self, stream_id: int, path: bytes) -> bool:
+        """Reject the call if its method is being shed, and return True in that case.
+
+        No stream object is created, so the request's DATA frames are dropped as late frames.
+        """
         shedding = self.shedding.get(path)
         if shedding is None or not shedding.refuses(self.received_at):
             return False
@@ -133,50 +141,55 @@ class ServerConnection(Connection["ServerCall"]):
         stream = self.streams.get(stream_id)
         if stream is not None:
             self.refuse(stream_id, frames.ENHANCE_YOUR_CALM, str(error))
-        elif self._opens(stream_id):
+        elif self._admit_stream(stream_id):
             stream = self.streams[stream_id] = self._accept(self, stream_id)
             stream.on_request_too_large(error, ended)
 
-    def _opens(self, stream_id: int) -> bool:
-        """Whether a stream begins here. Raises `ProtocolError` for ids that no client may use."""
+    def _admit_stream(self, stream_id: int) -> bool:
+        """Return True if a new stream may be opened. Raises `ProtocolError` for an invalid stream id."""
         if not stream_id & 1:
-            raise ProtocolError(frames.PROTOCOL_ERROR, f"a client's stream must not have the id {stream_id}")
+            raise ProtocolError(
+                frames.PROTOCOL_ERROR, f"invalid client stream id {stream_id}: it must be odd"
+            )
         if stream_id <= self.last_stream:
             if not self.rate_limits.on_late():
-                raise ProtocolError(frames.STREAM_CLOSED, f"headers on stream {stream_id}, which is closed")
+                raise ProtocolError(frames.STREAM_CLOSED, f"HEADERS frame on closed stream {stream_id}")
             return False
         self.last_stream = stream_id
         if self.goaway_sent is not None:
-            return False  # The client learns that it was not looked at.
+            return False  # The GOAWAY frame tells the client that this stream was not processed.
         if len(self.streams) >= self._streams_max:
             self.on_limit("streams")
-            self.refuse(stream_id, frames.REFUSED_STREAM, "too many streams")
+            self.refuse(stream_id, frames.REFUSED_STREAM, "too many concurrent streams")
             return False
         return True
 
-    def looks_within(self, timeout: float, now: float, loop: asyncio.AbstractEventLoop) -> bool:
-        """Whether a call's deadline needs no timer yet: most end long before it, and the others get theirs at the last
-        look before it."""
-        if self._look is None and timeout >= 2 * LOOK_SECONDS_MIN:
-            pause = min(timeout / 2, LOOK_SECONDS_MAX)
-            self._look = loop.call_later(pause, self._keep_deadlines, loop)
-            self._look_at = now + pause
-        return self._look is not None and self._look_at < now + timeout
+    def sweeps_within(self, timeout: float, now: float, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return True if a deadline sweep runs within `timeout` seconds, scheduling one if worthwhile.
 
-    def _keep_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._look, now = None, loop.time()
+        Most calls end long before their deadline and never need a timer. The others get one in the last sweep
+        before it.
+        """
+        if self._sweep_timer is None and timeout >= 2 * SWEEP_SECONDS_MIN:
+            pause = min(timeout / 2, SWEEP_SECONDS_MAX)
+            self._sweep_timer = loop.call_later(pause, self._sweep_deadlines, loop)
+            self._sweep_at = now + pause
+        return self._sweep_timer is not None and self._sweep_at < now + timeout
+
+    def _sweep_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._sweep_timer, now = None, loop.time()
         for call in self.streams.values():
-            if call.deadline is not None and not self.looks_within(call.deadline - now, now, loop):
-                call.keep_deadline(now)
+            if call.deadline is not None and not self.sweeps_within(call.deadline - now, now, loop):
+                call.start_deadline_timer(now)
 
-    def lose(self, why: str) -> None:
-        """See `Connection.lose`."""
-        if self._look is not None:
-            self._look.cancel()
-        super().lose(why)
+    def lose(self, reason: str) -> None:
+        """Cancel the deadline sweep and close the connection."""
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+        super().lose(reason)
 
-    def _on_pinged(self) -> None:
-        if self.has_sent:  # Who gets data may measure the connection by pings.
+    def _on_ping_request(self) -> None:
+        if self.has_sent:  # A client that receives data may use pings to measure the connection.
             self.has_sent = False
             self._ping_strikes = 0
         elif self.received_at - self._pinged_at < self._ping_interval:
@@ -186,27 +199,29 @@ class ServerConnection(Connection["ServerCall"]):
         self._pinged_at = self.received_at
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self.rate_limits.on_control()  # A client that goes away closes its connection itself.
+        self.rate_limits.on_control()  # A client that sends GOAWAY closes the connection itself.
         frames.check_goaway(stream_id, payload)
 
     def fail(self, code: int, message: str, limit: str = "") -> None:
-        """The client is told why, and the connection is over."""
+        """Count the exceeded limit, if any, then send GOAWAY and close the connection."""
         if limit and self.closed is None:
             self.on_limit(limit)
         super().fail(code, message, limit)
 
     def go_away(self) -> None:
-        """Tells the client that the calls which we have looked at were the last ones; `on_drained` follows when they are over.
-        (The others it may safely make elsewhere, RFC 9113 §6.8.)"""
+        """Start a graceful shutdown with GOAWAY. `on_drained` is called when the accepted calls have ended.
+
+        The client can safely retry all later calls on another connection (RFC 9113 §6.8).
+        """
         if self.closed is None and self.goaway_sent is None:
-            self._greet()
+            self._send_deferred_preface()
             self.goaway_sent = self.last_stream
             self.put(frames.goaway(self.last_stream, frames.NO_ERROR))
             if not self.streams:
                 self.on_drained()
 
     def forget(self, stream: Any) -> None:
-        """A stream is closed."""
+        """Remove a closed stream, and call `on_drained` if it was the last one after GOAWAY."""
         super().forget(stream)
         if self.goaway_sent is not None and not self.streams:
             self.on_drained()

@@ -1,4 +1,4 @@
-"""Runs a method's handler for a call, in a task of its own, whose end is the call's: an answer, an error, a cancellation."""
+"""Runs the async handler of a call and turns its result, error or cancellation into a gRPC status."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ logger = logging.getLogger(__name__)
 
 
 async def run(call: ServerCall) -> None:
-    """From the request to the answer, or the status that there is instead."""
+    """Deserialize the request, run the handler, and finish the call. This is the body of the call's task."""
     context = ServicerContext(call)
     method = call.method
     request: Any
@@ -43,21 +43,21 @@ async def run(call: ServerCall) -> None:
             call.finish_with(context)
     except grpc.aio.AbortError:
         call.finish_with(context)
-    except Refused as refused:
-        call.finish(refused.code, refused.details)
+    except Refused as error:
+        call.finish(error.code, error.details)
     except asyncio.CancelledError:
         if call.is_over:
             raise
-        call.finish(CANCELLED, "Cancelled")  # The handler's own doing.
+        call.finish(CANCELLED, "Cancelled")  # The handler itself raised the cancellation.
     except Exception as error:
         if not call.is_over:
             logger.exception("Unexpected exception in %s", call.path)
             call.finish(context.status or UNKNOWN, f"Unexpected {type(error)}: {error}", context.trailing)
     finally:
         if not call.is_over:
-            call.finish(UNKNOWN, f"the handler of {call.path} ended without an answer")
+            call.finish(UNKNOWN, f"the handler of {call.path} exited without a response")
         if call.callbacks is not None:
-            call.call_back(context)
+            call.run_done_callbacks(context)
         call.task = None  # A cancelled task keeps its traceback, whose frames refer to the call.
 
 

@@ -1,8 +1,9 @@
-"""When a TLS handshake begins: at a pace, so that others are served in between when thousands connect at once.
+"""Paces TLS handshakes, so that existing clients are still served when thousands connect at once.
 
-Hosts take turns, and of each the newest comes first. Clients give an attempt up after a second or so; served in order, each of
-a crowd would get its turn just when it has gone (Maurer 2015, "Fail at Scale", on adaptive LIFO). Such a crowd comes again and
-again, so who waits is a socket and nothing else: no task, no timer.
+Client hosts are served round-robin, and each host's newest connection goes first. Clients abandon an attempt
+after about a second, so in FIFO order every handshake of a connection storm would start just after its client
+had left (adaptive LIFO: Maurer 2015, "Fail at Scale"). Clients keep retrying during a storm, so a queued
+connection is only a socket, without a task or timer.
 """
 
 from __future__ import annotations
@@ -18,16 +19,20 @@ from kvwire.core import limits
 from kvwire.core.credentials import ServerCredentials
 
 TLS_RECORD = b"\x16"
-"""What a handshake begins with (RFC 8446, section 5.1)."""
-SHARE = 0.12
-COUNTED_S_MAX = 0.012
-"""Of a core, for the handshakes of a busy process; and the most that one of them counts, so that ten begin in each second."""
-SWEPT = 2
-"""Waiting connections that are looked at for each that comes, and each turn: most of those who wait are still there then."""
+"""The first byte of a TLS handshake record (RFC 8446 §5.1)."""
+CPU_SHARE = 0.12
+"""The share of one core that a busy process spends on handshakes."""
+HANDSHAKE_CPU_SECONDS_MAX = 0.012
+"""The most CPU time that one handshake is charged, so that at least ten start per second."""
+SWEEP_COUNT = 2
+"""The queued connections that are checked for expiry on each arrival and each handshake start.
+
+At this rate, most connections in the queue are still alive.
+"""
 
 
 class Handshakes:
-    """Of one listener. Owns a connection from `add` until `begin`."""
+    """The handshake queue of one listener. It owns a connection from `add` until it calls `begin`."""
 
     def __init__(
         self,
@@ -35,39 +40,40 @@ class Handshakes:
         credentials: ServerCredentials,
         begin: Callable[[socket.socket, bool], None],
     ) -> None:
-        """`begin` is told whether it is one with TLS."""
+        """Create the queue. `begin(connection, uses_tls)` is called when a connection may proceed."""
         self._loop = loop
         self._credentials = credentials
         self._begin = begin
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
         self._waiting: OrderedDict[socket.socket, tuple[str, float]] = OrderedDict()
-        """Its host, and until when; in the order in which they are swept."""
+        """The host and deadline of each queued connection, in sweep order."""
         self._by_host: OrderedDict[str, OrderedDict[socket.socket, None]] = OrderedDict()
         self._is_pausing = False
         self._pause_s_max = limits.HANDSHAKE_PAUSE_SECONDS_MAX
 
     def add(self, connection: socket.socket, host: str) -> None:
-        """One that was just accepted; non-blocking.
+        """Queue a newly accepted, non-blocking connection, or start it at once if it is plaintext.
 
-        If too many wait, an old one makes room: a silent one where most are, else one of the same host.
+        If the queue is full, an old connection is dropped. That is one that has sent nothing if those are the
+        majority, and otherwise preferably one from the same host.
         """
         if self._credentials.context is None:
             self._begin(connection, False)
             return
         if len(self._silent) + len(self._waiting) >= limits.HANDSHAKES_WAITING_MAX:
-            crowd = (
+            candidates = (
                 self._silent
                 if len(self._silent) > len(self._waiting)
                 else self._by_host.get(host) or self._waiting
             )
-            self._drop(next(iter(crowd)))
+            self._drop(next(iter(candidates)))
         try:
             first = connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
             self._silent[connection] = self._loop.call_later(
                 limits.HANDSHAKE_SECONDS_MAX, self._drop, connection
             )
-            self._loop.add_reader(connection.fileno(), self._on_spoken, connection, host)
+            self._loop.add_reader(connection.fileno(), self._on_readable, connection, host)
             return
         except OSError:
             first = b""
@@ -83,20 +89,22 @@ class Handshakes:
                 self._next(time.process_time())
 
     def on_computed(self, seconds: float) -> None:
-        """A handshake took so much processor time; that depends on the curve, which the hosts' OpenSSL chooses."""
-        self._pause_s_max = max(limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, COUNTED_S_MAX) / SHARE)
+        """Adapt the pace to the CPU time of a completed handshake, which depends on the negotiated curve."""
+        self._pause_s_max = max(
+            limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, HANDSHAKE_CPU_SECONDS_MAX) / CPU_SHARE
+        )
 
     def close(self) -> None:
-        """Hangs up on all."""
+        """Close all queued connections."""
         for connection in [*self._silent, *self._waiting]:
             self._drop(connection)
 
-    def _on_spoken(self, connection: socket.socket, host: str) -> None:
-        self._forget(connection)
+    def _on_readable(self, connection: socket.socket, host: str) -> None:
+        self._remove(connection)
         self.add(connection, host)
 
-    def _next(self, computed_before: float) -> None:
-        """The pause lasts three times what the process has computed since the last one began."""
+    def _next(self, previous_cpu_time: float) -> None:
+        """Start the next handshake, then pause for three times the CPU time used since the previous start."""
         self._sweep()
         self._is_pausing = bool(self._waiting)
         if not self._waiting:
@@ -104,34 +112,34 @@ class Handshakes:
         host = next(iter(self._by_host))
         self._by_host.move_to_end(host)
         connection = next(reversed(self._by_host[host]))
-        if self._is_in_vain(connection):
+        if self._is_abandoned(connection):
             self._drop(connection)
-            self._loop.call_soon(self._next, computed_before)
+            self._loop.call_soon(self._next, previous_cpu_time)
             return
-        self._forget(connection)
-        computed = time.process_time()
+        self._remove(connection)
+        cpu_time = time.process_time()
         pause = min(
-            max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max
+            max(3 * (cpu_time - previous_cpu_time), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max
         )
-        self._loop.call_later(pause, self._next, computed)
+        self._loop.call_later(pause, self._next, cpu_time)
         self._begin(connection, True)
 
     def _sweep(self) -> None:
-        for _ in range(min(SWEPT, len(self._waiting))):
+        for _ in range(min(SWEEP_COUNT, len(self._waiting))):
             connection = next(iter(self._waiting))
-            if self._is_in_vain(connection):
+            if self._is_abandoned(connection):
                 self._drop(connection)
             else:
                 self._waiting.move_to_end(connection)
 
-    def _is_in_vain(self, connection: socket.socket) -> bool:
+    def _is_abandoned(self, connection: socket.socket) -> bool:
         return self._loop.time() >= self._waiting[connection][1] or _has_hung_up(connection)
 
     def _drop(self, connection: socket.socket) -> None:
-        self._forget(connection)
+        self._remove(connection)
         connection.close()
 
-    def _forget(self, connection: socket.socket) -> None:
+    def _remove(self, connection: socket.socket) -> None:
         if connection in self._silent:
             self._silent.pop(connection).cancel()
             self._loop.remove_reader(connection.fileno())
@@ -143,7 +151,7 @@ class Handshakes:
 
 
 def _has_hung_up(connection: socket.socket) -> bool:
-    """Only Linux tells so while something is unread."""
+    """Return True if the peer has closed the connection. Only Linux reports this while data is unread."""
     if not hasattr(select, "POLLRDHUP"):
         return False
     poll = select.poll()

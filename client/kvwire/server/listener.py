@@ -1,9 +1,9 @@
-"""Takes the connections that come to a listening socket, also while the process has no file descriptors left.
+"""Accepts connections on a listening socket, and survives running out of file descriptors.
 
-asyncio's own servers fill the log then, and both asyncio and uvloop spin: a connection that cannot be accepted stays in the
-queue, and the queue stays readable. Here it is hung up on, by a descriptor that is kept in reserve for that, so that its client
-can go to another server at once; where even that fails, the queue is left alone for a moment. Connections that exist notice
-nothing.
+A connection that cannot be accepted stays in the backlog and keeps the socket readable, so asyncio and uvloop
+spin, and asyncio also floods the log. This listener frees a reserve descriptor to accept and close such a
+connection, so that the client can try another server immediately. If that fails too, it pauses accepting.
+Established connections are not affected.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ PAUSE_SECONDS = 1.0
 
 
 class Listener:
-    """One listening socket, which it owns."""
+    """Owns one listening socket and sets up its connections, including the TLS handshake."""
 
     def __init__(
         self,
@@ -40,15 +40,18 @@ class Listener:
         factory: Callable[[], asyncio.Protocol],
         credentials: ServerCredentials | None = None,
     ) -> None:
-        """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if `credentials` say so."""
+        """Start listening on `sock`, which must be bound and non-blocking.
+
+        `factory` creates the protocol of each connection. `credentials` enable TLS.
+        """
         self._loop = loop
         self._sock = sock
         self._factory = factory
         self._credentials = credentials or ServerCredentials(None)
         self._handshakes = Handshakes(loop, self._credentials, self._begin)
         self._handshaker = futures.ThreadPoolExecutor(1, "kvwire-handshakes")
-        self._beginning: set[asyncio.Task[None]] = set()
-        self._refusals = ThrottledLog()
+        self._setup_tasks: set[asyncio.Task[None]] = set()
+        self._accept_failures = ThrottledLog()
         self._handshake_failures: defaultdict[str, ThrottledLog] = defaultdict(ThrottledLog)
         """One log for each of OpenSSL's reasons, so that a frequent reason does not hide the others."""
         self._pause: asyncio.TimerHandle | None = None
@@ -57,7 +60,7 @@ class Listener:
         self._resume()
 
     def close(self) -> None:
-        """Listens no more; connections that have begun go on."""
+        """Stop listening and drop the pending handshakes. Established connections stay open."""
         self._loop.remove_reader(self._sock)
         self._sock.close()
         if self._pause is not None:
@@ -65,7 +68,7 @@ class Listener:
         if self._reserve is not None:
             os.close(self._reserve)
         self._handshakes.close()
-        for task in self._beginning:
+        for task in self._setup_tasks:
             task.cancel()
         self._handshaker.shutdown(wait=False)
 
@@ -76,29 +79,29 @@ class Listener:
         self._loop.add_reader(self._sock, self._accept)
 
     def _accept(self) -> None:
-        for _ in range(limits.ACCEPTED_PER_TURN_MAX):
+        for _ in range(limits.ACCEPTED_PER_ITERATION_MAX):
             try:
                 connection, peer = self._sock.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
                 advice = (
-                    "; allow this process more (ulimit -n, LimitNOFILE)"
+                    "; raise the limit on open files (ulimit -n, LimitNOFILE)"
                     if error.errno == errno.EMFILE
                     else ""
                 )
-                self._refusals.warning(
-                    self._loop.time(), "new connections are refused: %s%s", error.strerror, advice
+                self._accept_failures.warning(
+                    self._loop.time(), "cannot accept new connections: %s%s", error.strerror, advice
                 )
-                if not self._hang_up():
+                if not self._reject_one():
                     self._loop.remove_reader(self._sock)
                     self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
                 return
             connection.setblocking(False)
             self._handshakes.add(connection, peer[0] if isinstance(peer, tuple) else "")
 
-    def _hang_up(self) -> bool:
-        """Takes the next connection and closes it; False: that cannot be done either."""
+    def _reject_one(self) -> bool:
+        """Accept and close one connection using the reserve descriptor. Return False if that fails."""
         if self._reserve is None:
             return False
         os.close(self._reserve)
@@ -114,8 +117,8 @@ class Listener:
         task = self._loop.create_task(
             self._connect(connection, self._credentials.context if is_secure else None)
         )
-        self._beginning.add(task)
-        task.add_done_callback(self._beginning.discard)
+        self._setup_tasks.add(task)
+        task.add_done_callback(self._setup_tasks.discard)
 
     async def _connect(self, connection: socket.socket, context: ssl.SSLContext | None) -> None:
         peer = None
@@ -130,28 +133,26 @@ class Listener:
             self._handshakes.on_computed(tls.handshake_s)
             tls.carry(self._factory())
         except ssl.SSLError as error:
-            why = _describe_failure(error)
+            reason = _describe_failure(error)
             host = peer[0] if isinstance(peer, tuple) else "a client"
-            self._handshake_failures[why].warning(
-                self._loop.time(), "the TLS handshake with %s failed: %s", host, why
+            self._handshake_failures[reason].warning(
+                self._loop.time(), "the TLS handshake with %s failed: %s", host, reason
             )
         except OSError as error:
-            logger.debug("a connection ended before it had begun: %s", error)
+            logger.debug("a connection was closed during setup: %s", error)
 
 
 def _describe_failure(error: ssl.SSLError) -> str:
-    """Return the reason of a failed handshake. It contains nothing that the client chose, so there are few different ones."""
+    """Describe a failed handshake. The text has no client-supplied data, so it can key a bounded map."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"the client's certificate is refused: {error.verify_message}"
+        return f"the client's certificate was rejected: {error.verify_message}"
     reason = getattr(error, "reason", None) or type(error).__name__
     if "_ALERT_" in reason:
-        return (
-            f"the client ended it, probably because it does not accept this server's certificate ({reason})"
-        )
+        return f"the client aborted it, probably because it rejects this server's certificate ({reason})"
     if "SIGNATURE_ALGORITHM" in reason:
         return f"the client does not support the type of this server's key ({reason})"
     if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):
-        return f"the client does not speak TLS ({reason})"
+        return f"the client is not using TLS ({reason})"
     return reason
 
 

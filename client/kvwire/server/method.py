@@ -1,4 +1,4 @@
-"""A method as the server calls it: what a registered handler is made of, looked at once."""
+"""A registered gRPC method, with its handlers and serializers resolved once."""
 
 from __future__ import annotations
 
@@ -11,13 +11,16 @@ if TYPE_CHECKING:
     from kvwire.server.call import ServerCall
 
 InlineHandler = Callable[["ServerCall", bytes], bool]
-"""Serves a message in the very turn of the event loop that brought it, without a task: `prompt(call, message)` answers with
-`call.respond` (the one response of a call) or `call.post` (one of a stream's), now or later, and says True. False: it did
-nothing, and the method's handler serves the call. (Of a stream of requests a prompt takes every message.)"""
+"""Handles a request in the loop iteration that received it, without creating a task.
+
+`handler(call, message)` returns True if it takes the call. It then responds, now or later, with
+`call.respond` for a unary response or `call.post` for a streamed one. It returns False, without side effects,
+to fall back to the async handler. For a request stream, it must take every message.
+"""
 
 
 class Method:
-    """One handler, prepared."""
+    """The parts of a `grpc.RpcMethodHandler` that the server needs for each call."""
 
     __slots__ = ("behaviour", "deserialize", "prompt", "request_streaming", "response_streaming", "serialize")
 
@@ -33,5 +36,7 @@ class Method:
         else:
             behaviour = handler.unary_stream if self.response_streaming else handler.unary_unary
         self.behaviour: Callable[..., Any] = behaviour
-        """A coroutine function, or for a stream of responses an async generator. (What protoc generates for methods that a
-        servicer does not have are plain functions, which only raise.)"""
+        """A coroutine function, or an async generator function for a response stream.
+
+        The stubs that protoc generates for unimplemented methods are plain functions that only raise.
+        """

@@ -1,4 +1,4 @@
-"""What a request gets that no handler is asked about: it is not gRPC, or asks for what this server does not do."""
+"""Rejects requests that are not valid gRPC or use unsupported features, before a handler is chosen."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvwire.core.hpack import encode
 
 
 class Rejection(NamedTuple):
-    """A status with its words and fields beside them, or only an HTTP status."""
+    """The response to a rejected request: a gRPC status with extra header fields, or only an HTTP status."""
 
     code: int
     details: str
@@ -22,21 +22,21 @@ class Rejection(NamedTuple):
 METHOD_NOT_ALLOWED: Final = Rejection(0, "", http_status=b"405")
 UNSUPPORTED_MEDIA_TYPE: Final = Rejection(0, "", http_status=b"415")
 LIMIT_EXCEEDED: Final = Rejection(RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
-BAD_TIMEOUT: Final = Rejection(INTERNAL, "Error parsing 'grpc-timeout' metadata: no time-out as '10S'")
-TOO_LATE: Final = Rejection(DEADLINE_EXCEEDED, "Deadline Exceeded")
+BAD_TIMEOUT: Final = Rejection(INTERNAL, "Error parsing 'grpc-timeout' metadata: expected a value like '10S'")
+DEADLINE_EXPIRED: Final = Rejection(DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 
-def refusal(head: RequestHeaders) -> Rejection | None:
-    """Why a request is not served; the same for all requests with such a head."""
-    if head.method != b"POST":
+def validate_request(headers: RequestHeaders) -> Rejection | None:
+    """Return the rejection for these headers, or None if they are valid. The result can be cached."""
+    if headers.method != b"POST":
         return METHOD_NOT_ALLOWED
-    if not is_grpc(head.content_type):
+    if not is_grpc(headers.content_type):
         return UNSUPPORTED_MEDIA_TYPE
-    if head.timeout_is_bad:
+    if headers.timeout_is_bad:
         return BAD_TIMEOUT
-    if head.timeout == 0:
-        return TOO_LATE
-    if not compression.is_known(head.encoding):
-        details = f"Compression algorithm {head.encoding.decode('latin-1')!r} is not supported"
+    if headers.timeout == 0:
+        return DEADLINE_EXPIRED
+    if not compression.is_supported(headers.encoding):
+        details = f"Compression algorithm {headers.encoding.decode('latin-1')!r} is not supported"
         return Rejection(UNIMPLEMENTED, details, encode(b"grpc-accept-encoding", compression.ACCEPTED))
     return None

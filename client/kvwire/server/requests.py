@@ -1,4 +1,4 @@
-"""The requests of a call as its handler gets them: unpacked and deserialised one by one, when they are read."""
+"""Decompresses and deserializes request messages as a handler reads them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 async def read_request(call: ServerCall) -> Any:
-    """The next request of a stream; `grpc.aio.EOF` at the end. Raises `Refused`."""
+    """Return the next request of a stream, or `grpc.aio.EOF` at its end. Raises `CallRejected`."""
     received = None if call.inbox is None else await call.inbox.get()
     if received is None:
         return grpc.aio.EOF
@@ -31,32 +31,36 @@ async def read_request(call: ServerCall) -> Any:
 
 
 async def request_stream(call: ServerCall) -> AsyncIterator[Any]:
-    """All of them."""
+    """Yield the requests of a stream until it ends."""
     while (request := await read_request(call)) is not grpc.aio.EOF:
         yield request
 
 
 async def unpacked(call: ServerCall, compressed: int, message: bytes) -> bytes:
-    """What a compressed message contains, unpacked beside the event loop. Raises `Refused`."""
-    unpack = functools.partial(
+    """Decompress a message in a worker thread. Raises `CallRejected` if it is invalid or too large."""
+    work = functools.partial(
         compression.unpack, compressed, message, call.head.encoding, call.message_size_max
     )
     try:
-        async with next(call.server.unpacking):  # What is unpacked is counted before more is.
-            content = await call.server.loop.run_in_executor(call.server.unpackers, unpack)
-            call.hold(len(content) - call.unpacked_size)  # The handler has done with the one before.
-            call.unpacked_size = len(content)
-    except MessageRefused as refused:
-        if refused.code == RESOURCE_EXHAUSTED:
+        # The lock ensures that each result is charged to the memory quota before the thread produces another.
+        async with next(call.server.decompression_locks):
+            content = await call.server.loop.run_in_executor(call.server.unpackers, work)
+            call.hold(len(content) - call.decompressed_size)  # The handler is done with the previous message.
+            call.decompressed_size = len(content)
+    except MessageRefused as error:
+        if error.code == RESOURCE_EXHAUSTED:
             call.server.on_limit("message_size")
-        raise Refused(refused.code, of_server(refused)) from None
+        raise Refused(error.code, of_server(error)) from None
     if call.is_over:
-        raise asyncio.CancelledError("the call is over")
+        raise asyncio.CancelledError("the call has ended")
     return content
 
 
 def deserialized(method: Method, message: bytes) -> Any:
-    """A request from its bytes. Raises `Refused`, without a traceback in the log: anybody may send nonsense."""
+    """Deserialize a request.
+
+    A failure raises `CallRejected` and is not logged, because any client can send invalid data.
+    """
     if method.deserialize is None:
         return message
     try:

@@ -1,4 +1,4 @@
-"""A server's header blocks, and the one buffer that most answers are."""
+"""Encodes response headers, trailers and complete unary responses, and holds the load shedding state."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ OK_TRAILERS: Final = encode(b"grpc-status", b"0")
 
 _HEADERS: Final = head(HEADERS, END_HEADERS, 0, len(RESPONSE))[:5]
 _TRAILERS: Final = head(HEADERS, END_HEADERS | END_STREAM, 0, len(OK_TRAILERS))[:5]
-"""Their frames' heads, up to the stream's id."""
+"""The frame headers for `RESPONSE` and `OK_TRAILERS`, without the stream id."""
 
 
-def whole_answer(stream_id: int, data: bytes) -> bytes:
-    """Headers, one message and OK trailers: three frames."""
+def unary_response_frames(stream_id: int, data: bytes) -> bytes:
+    """Encode a successful unary response as three frames: headers, one message and trailers."""
     stream = stream_id.to_bytes(4, "big")
     size = len(data)
     frame = (size + PREFIX_SIZE << 16 | DATA << 8).to_bytes(5, "big")
@@ -31,9 +31,21 @@ def whole_answer(stream_id: int, data: bytes) -> bytes:
 
 
 def trailers(code: int, details: str, metadata: Any) -> bytes:
-    """The header block that ends a call. Raises ValueError or TypeError for metadata that cannot be sent.
+    """Encode the trailers of a call.
 
-    `metadata` may be a whole block that this has made before."""
+    Args:
+        code: The numeric gRPC status code.
+        details: The status message. A long one is truncated.
+        metadata: The trailing metadata as pairs. A block that this function returned earlier is passed
+            through unchanged.
+
+    Returns:
+        An HPACK header block.
+
+    Raises:
+        ValueError: A metadata key or value contains illegal characters.
+        TypeError: A metadata value has the wrong type.
+    """
     if isinstance(metadata, bytes):
         return metadata
     block = encode(b"grpc-status", b"%d" % code) if code else OK_TRAILERS
@@ -46,23 +58,23 @@ SHEDDING_SECONDS: Final = 1.0
 
 
 class Shedding:
-    """Refuses calls of one method on one connection, until a second has passed without a refusal."""
+    """Load shedding for one method on one connection. It expires after a second without a rejection."""
 
-    def __init__(self, ending: bytes, is_wanted: Callable[[float], bool], now: float) -> None:
-        self.block = RESPONSE + ending
-        self._is_wanted = is_wanted
-        self._refused_at = now
+    def __init__(self, trailer_block: bytes, should_shed: Callable[[float], bool], now: float) -> None:
+        self.block = RESPONSE + trailer_block
+        self._should_shed = should_shed
+        self._rejected_at = now
 
     def refuses(self, now: float) -> bool:
-        """Whether a call that has come at this time is refused."""
-        if now - self._refused_at > SHEDDING_SECONDS or not self._is_wanted(now):
+        """Return True if a call that arrives at the monotonic time `now` must be rejected."""
+        if now - self._rejected_at > SHEDDING_SECONDS or not self._should_shed(now):
             return False
-        self._refused_at = now
+        self._rejected_at = now
         return True
 
 
 class Refused(Exception):
-    """The call ends with a status that is not the handler's."""
+    """Ends a call with a status that the transport chose, not the handler."""
 
     def __init__(self, code: int, details: str) -> None:
         super().__init__(details)
@@ -70,6 +82,6 @@ class Refused(Exception):
         self.details = details
 
 
-def of_server(refused: MessageRefused) -> str:
-    """What its caller reads about a message that the server did not take in."""
-    return f"SERVER: {refused.details}" if refused.code == RESOURCE_EXHAUSTED else refused.details
+def of_server(error: MessageRefused) -> str:
+    """Return the status details for a rejected request message, with grpcio's prefix for size errors."""
+    return f"SERVER: {error.details}" if error.code == RESOURCE_EXHAUSTED else error.details

@@ -1,10 +1,8 @@
-"""A gRPC server with `grpc.aio.Server`'s interface.
+"""A gRPC server with the interface of `grpc.aio.Server`.
 
-Owns the ports, the registered methods, the connections and their end. A connection's bytes become calls in `server_connection`
-and `server_call`.
-
-Stopping is a protocol: listen no more; tell each client which of its calls was the last; wait for those in flight; cancel what
-is left; let the answers leave; close.
+The server owns the ports, the registered methods and the connections. A graceful stop closes the ports, sends
+GOAWAY to every client, waits for the calls in flight, cancels those that remain, lets clients read the last
+responses, and closes the connections.
 """
 
 from __future__ import annotations
@@ -15,9 +13,7 @@ import itertools
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent import (
-    futures,  # Importing ThreadPoolExecutor fails once the main thread has ended, also for a client.
-)
+from concurrent import futures  # Importing ThreadPoolExecutor itself fails after the main thread has ended.
 from typing import Any, NamedTuple
 
 import grpc
@@ -37,15 +33,15 @@ from kvwire.server.method import InlineHandler, Method
 from kvwire.server.throttled_log import ThrottledLog
 
 logger = logging.getLogger(__name__)
-UNPACKERS = 2
-"""Threads that unpack compressed requests; each may hold two messages meanwhile."""
-LAST_WORDS_SECONDS = 0.5
-"""How long `stop` waits for clients to close their connections, once all calls are over."""
+DECOMPRESSION_THREADS = 2
+"""The number of threads that decompress requests. Each may hold two messages in memory."""
+CLIENT_CLOSE_WAIT_SECONDS = 0.5
+"""The time that `stop` waits for clients to close their connections after all calls have ended."""
 SHUTDOWN_DETAILS = "Cancelling all calls"
 
 
 class CallDetails(NamedTuple):
-    """`grpc.HandlerCallDetails` of one call."""
+    """The `grpc.HandlerCallDetails` that generic handlers receive."""
 
     method: str
     invocation_metadata: tuple[Metadatum, ...]
@@ -54,23 +50,23 @@ class CallDetails(NamedTuple):
 grpc.HandlerCallDetails.register(CallDetails)
 
 
-class ServerLink(H2Protocol):
-    """A connection of a server, with what is known about its peer."""
+class ServerProtocol(H2Protocol):
+    """The asyncio protocol of an accepted connection, with the peer's address and identity."""
 
     connection: ServerConnection
-    reads_to_the_end = False
+    drains_input_on_close = False
     peer = ""
     auth_context: dict[str, list[bytes]]
 
-    def abort(self, why: str, limit: str = "") -> None:
-        """Closes at once, and counts the limit."""
+    def abort(self, reason: str, limit: str = "") -> None:
+        """Close the connection immediately, and count the exceeded limit if there is one."""
         if limit:
             self.connection.on_limit(limit)
-        super().abort(why, limit)
+        super().abort(reason, limit)
 
 
 class Server(grpc.aio.Server):
-    """See grpc.aio's documentation. Everything happens on the event loop that is running when it starts."""
+    """An implementation of `grpc.aio.Server`. It runs on the event loop that calls `start`."""
 
     def __init__(
         self,
@@ -82,56 +78,59 @@ class Server(grpc.aio.Server):
         self.options = Options(options)
         self.in_flight = 0
         self.calls = self.connections_opened = 0
-        """How many there have been."""
+        """The total numbers of calls and connections since the server was created."""
         self.refusals = dict.fromkeys(limits.COUNTED, 0)
-        """How often each limit was in a peer's way."""
+        """The number of times that peers exceeded each limit, by the limit's name."""
         self.gate: Callable[[ServerCall], bool] | None = None
-        """Sees each call before any of its messages is kept; False: it has finished the call."""
-        self.strangers: dict[ServerLink, None] = {}
-        """Connections that the gate has not taken out of here: when there are too many, the oldest of these makes room."""
+        """Inspects each call before any message is buffered. Returns False if it has finished the call."""
+        self.strangers: dict[ServerProtocol, None] = {}
+        """The connections that the header filter has not yet removed from here by authenticating them.
+
+        At the connection limit, the oldest of them is closed to make room.
+        """
         self._calls_max = calls_max
         self.default_compression = response_compression
         self._generic: list[grpc.GenericRpcHandler] = list(handlers)
         self._registered: dict[bytes, Method] = {}
         self._bound: list[tuple[Any, ServerCredentials | None]] = []
         self._listening: list[Listener] = []
-        self._broken = ThrottledLog()
+        self._violation_log = ThrottledLog()
         self._paths: list[str] = []
-        self._links: dict[ServerLink, None] = {}
+        self._links: dict[ServerProtocol, None] = {}
         self._memory = MemoryQuota(limits.BUFFERED_BYTES_MAX, _Connections(self._links))
-        self._unwinding: set[asyncio.Task[None]] = set()
+        self._cancelled_handlers: set[asyncio.Task[None]] = set()
         self._idle: asyncio.Event | None = None
         self._stopped: asyncio.Event = asyncio.Event()
         self._stopping: asyncio.Task[None] | None = None
-        self._unpackers: futures.Executor | None = None
+        self._decompression_executor: futures.Executor | None = None
         # With a semaphore, cancelling all waiters at once takes quadratic time on Python 3.14.
-        self.unpacking = itertools.cycle([asyncio.Lock() for _ in range(UNPACKERS)])
-        """One for each of the threads that unpack."""
-        self._watch: asyncio.TimerHandle | None = None
+        self.decompression_locks = itertools.cycle([asyncio.Lock() for _ in range(DECOMPRESSION_THREADS)])
+        """One lock per decompression thread, handed out round-robin."""
+        self._timeout_timer: asyncio.TimerHandle | None = None
         self._keepalive: asyncio.TimerHandle | None = None
         self.loop: asyncio.AbstractEventLoop
-        """Set when the server starts."""
+        """The server's event loop, which `start` sets."""
 
-    # ---- methods -----------------------------------------------------------------------------------------------------
+    # ---- methods -------------------------------------------------------------------------------------------
 
     def add_generic_rpc_handlers(self, generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Registers handlers that are asked by method name."""
+        """Register handlers that are asked in order for any method that is not registered by name."""
         self._generic.extend(generic_rpc_handlers)
 
     def add_registered_method_handlers(
         self, service_name: str, method_handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]
     ) -> None:
-        """Registers a service's handlers by name: the quickest way."""
+        """Register the handlers of a service by method name. These have the fastest lookup."""
         for name, handler in method_handlers.items():
             self._registered[f"/{service_name}/{name}".encode()] = Method(handler)
 
-    def add_prompts(self, service_name: str, prompts: Mapping[str, InlineHandler]) -> None:
-        """Lets methods that are registered by name be served without a task where that is possible; see `method.InlineHandler`."""
-        for name, prompt in prompts.items():
-            self._registered[f"/{service_name}/{name}".encode()].prompt = prompt
+    def add_prompts(self, service_name: str, handlers: Mapping[str, InlineHandler]) -> None:
+        """Add an `InlineHandler` to methods that are registered by name, to serve calls without a task."""
+        for name, handler in handlers.items():
+            self._registered[f"/{service_name}/{name}".encode()].prompt = handler
 
     def find(self, head: RequestHeaders) -> Method | None:
-        """The method that a call names."""
+        """Return the method for a request's path, or None if there is none."""
         method = self._registered.get(head.path)
         if method is not None or not self._generic:
             return method
@@ -142,17 +141,17 @@ class Server(grpc.aio.Server):
                 return Method(handler)
         return None
 
-    # ---- ports -------------------------------------------------------------------------------------------------------
+    # ---- ports ---------------------------------------------------------------------------------------------
 
     def add_insecure_port(self, address: str) -> int:
-        """Binds an address; answers the port (1 for a unix socket). Raises RuntimeError when that fails."""
+        """Bind a plaintext port and return its number, or 1 for a Unix socket. Raises RuntimeError."""
         return self._bind(address, None)
 
     def add_secure_port(self, address: str, server_credentials: Any) -> int:
-        """Binds an address for TLS; `server_credentials`: `kvwire.ssl_server_credentials`."""
+        """Bind a TLS port like `add_insecure_port`, with credentials from `ssl_server_credentials`."""
         if not isinstance(server_credentials, ServerCredentials):
             raise TypeError(
-                "kvwire's own credentials are needed: kvwire.ssl_server_credentials(...), with grpc's arguments"
+                "server_credentials must come from kvwire.ssl_server_credentials(), not from grpc"
             )
         return self._bind(address, server_credentials)
 
@@ -172,149 +171,161 @@ class Server(grpc.aio.Server):
         return 1
 
     async def start(self) -> None:
-        """Listens; harmless when it does. Raises UsageError once the server was stopped."""
+        """Start listening, unless already started. Raises UsageError if the server has been stopped."""
         if self._stopping is not None:
-            raise grpc.aio.UsageError("the server was stopped, and stays so: make another one")
+            raise grpc.aio.UsageError("a stopped server cannot be restarted; create a new one")
         if self._listening:
             return
         self.loop = asyncio.get_running_loop()
         for sock, credentials in self._bound:
             self._listening.append(Listener(self.loop, sock, self._connect, credentials))
-        self._watch = self.loop.call_later(1.0, self._check_links)
-        if self.options.keeps_alive:
+        self._timeout_timer = self.loop.call_later(1.0, self._check_timeouts)
+        if self.options.keepalive_enabled:
             self._keepalive = self.loop.call_later(self.options.keepalive_interval, self._keep_alive)
 
-    # ---- connections -------------------------------------------------------------------------------------------------
+    # ---- connections ---------------------------------------------------------------------------------------
 
-    def _connect(self) -> ServerLink:
-        link: ServerLink
+    def _connect(self) -> ServerProtocol:
+        protocol: ServerProtocol
         connection = ServerConnection(
             self._memory,
             self.options.metadata_size_max,
             self.options.streams_max,
             self.options.ping_interval_min,
-            lambda connection, stream_id: ServerCall(self, link, connection, stream_id),
+            lambda connection, stream_id: ServerCall(self, protocol, connection, stream_id),
             self.options.ping_strikes_max,
         )
-        link = ServerLink(self.loop, connection, self._on_made, self._on_lost)
-        connection.on_drained = link.end
+        protocol = ServerProtocol(self.loop, connection, self._on_made, self._on_lost)
+        connection.on_drained = protocol.end
         connection.on_limit = self.on_limit
-        return link
+        return protocol
 
-    def _on_made(self, link: Any) -> None:
-        transport = link.transport
-        link.peer = addresses.peer_name(transport.get_extra_info("peername"))
-        link.auth_context = auth_context(transport)
+    def _on_made(self, protocol: Any) -> None:
+        transport = protocol.transport
+        protocol.peer = addresses.peer_name(transport.get_extra_info("peername"))
+        protocol.auth_context = auth_context(transport)
         if len(self._links) >= limits.CONNECTIONS_MAX and self.strangers:
             oldest = next(iter(self.strangers))
             del self.strangers[oldest], self._links[oldest]
-            oldest.abort("it has not said who it is, and others want in", "connections")
-        self._links[link] = None
+            oldest.abort(
+                "connection limit reached: evicted the oldest unauthenticated connection", "connections"
+            )
+        self._links[protocol] = None
         if self.gate is not None:
-            self.strangers[link] = None
+            self.strangers[protocol] = None
         self.connections_opened += 1
         tls = transport.get_extra_info("ssl_object")
         if len(self._links) > limits.CONNECTIONS_MAX:
-            link.abort(f"{limits.CONNECTIONS_MAX} connections are open", "connections")
+            protocol.abort(
+                f"connection limit reached: {limits.CONNECTIONS_MAX} connections are open", "connections"
+            )
         elif self._stopping is not None:
-            link.abort(SHUTDOWN_DETAILS)
+            protocol.abort(SHUTDOWN_DETAILS)
         elif tls is not None and tls.selected_alpn_protocol() not in ALPN:
-            link.abort("the client did not ask for HTTP/2 (ALPN)")
+            protocol.abort("the client did not negotiate HTTP/2 with ALPN")
         elif tls is not None and not any(own and own.context is tls.context for _, own in self._bound):
-            link.abort("the certificates were replaced during its handshake")
+            protocol.abort("the server's certificates were rotated during the TLS handshake")
 
     def evict(self, is_unwanted: Callable[[Mapping[str, list[bytes]]], bool], grace: float) -> None:
-        """Ends connections, chosen by their `auth_context`: they begin no more calls, and are closed after `grace` seconds."""
-        for link in [link for link in self._links if is_unwanted(link.auth_context)]:
-            link.connection.go_away()
-            self.loop.call_later(grace, link.abort, "its certificate is not trusted any more")
+        """Send GOAWAY to connections whose `auth_context` matches, and close them after `grace` seconds."""
+        for protocol in [protocol for protocol in self._links if is_unwanted(protocol.auth_context)]:
+            protocol.connection.go_away()
+            self.loop.call_later(grace, protocol.abort, "the client's certificate is no longer trusted")
 
     def on_limit(self, limit: str) -> None:
-        """A peer ran into one of `limits.COUNTED`."""
+        """Count a violation of one of the limits in `limits.LIMIT_NAMES`."""
         self.refusals[limit] += 1
 
     @property
     def connections(self) -> int:
-        """How many are open."""
+        """The number of open connections."""
         return len(self._links)
 
     @property
     def buffered_bytes(self) -> int:
-        """What all connections hold for their peers, in and out."""
+        """The bytes that all connections buffer for input and output."""
         return self._memory.held
 
-    def _on_lost(self, link: Any) -> None:
-        self._links.pop(link, None)
-        self.strangers.pop(link, None)
-        if link.connection.broken is not None:
-            self._broken.warning(
-                self.loop.time(), "closed the connection of %s: %s", link.peer, link.connection.broken
+    def _on_lost(self, protocol: Any) -> None:
+        self._links.pop(protocol, None)
+        self.strangers.pop(protocol, None)
+        if protocol.connection.broken is not None:
+            self._violation_log.warning(
+                self.loop.time(),
+                "closed the connection from %s: %s",
+                protocol.peer,
+                protocol.connection.broken,
             )
         else:
-            logger.debug("the connection of %s has ended: %s", link.peer, link.connection.closed)
+            logger.debug("the connection from %s ended: %s", protocol.peer, protocol.connection.closed)
         if self._stopping is not None:
             self.on_call_closed(0)
 
-    def _check_links(self) -> None:
+    def _check_timeouts(self) -> None:
         now = self.loop.time()
-        for link in list(self._links):
-            link.check(now)
-        self._watch = self.loop.call_later(1.0, self._check_links)
+        for protocol in list(self._links):
+            protocol.check(now)
+        self._timeout_timer = self.loop.call_later(1.0, self._check_timeouts)
 
     def _keep_alive(self) -> None:
         now = self.loop.time()
         options = self.options
         after = options.keepalive_interval
-        for link in list(self._links):
-            if link.connection.streams or options.keepalive_without_calls:
+        for protocol in list(self._links):
+            if protocol.connection.streams or options.keepalive_without_calls:
                 after = min(
-                    after, link.keep_alive(now, options.keepalive_interval, options.keepalive_timeout)
+                    after, protocol.keep_alive(now, options.keepalive_interval, options.keepalive_timeout)
                 )
         self._keepalive = self.loop.call_later(max(after, 0.01), self._keep_alive)
 
-    # ---- calls -------------------------------------------------------------------------------------------------------
+    # ---- calls ---------------------------------------------------------------------------------------------
 
     @property
     def is_full(self) -> bool:
-        """Whether a call that begins now is one too many (it is counted already)."""
+        """True if the calls in flight, including the one that is starting, exceed the limit."""
         return self._calls_max is not None and self.in_flight > self._calls_max
 
     def on_call_closed(self, count: int = 1) -> None:
-        """A call is over."""
+        """Count a call as ended, and wake a pending `stop`."""
         self.in_flight -= count
         if self._idle is not None:
             self._idle.set()
 
     @property
     def unpackers(self) -> futures.Executor:
-        """The threads that unpack compressed requests."""
-        if self._unpackers is None:
-            self._unpackers = futures.ThreadPoolExecutor(UNPACKERS, thread_name_prefix="kvwire-unpack")
-        return self._unpackers
+        """The thread pool that decompresses requests, created on first use."""
+        if self._decompression_executor is None:
+            self._decompression_executor = futures.ThreadPoolExecutor(
+                DECOMPRESSION_THREADS, thread_name_prefix="kvwire-unpack"
+            )
+        return self._decompression_executor
 
-    def unwind(self, task: asyncio.Task[None]) -> None:
-        """Cancels the handler of a call that is over, and keeps it until it has ended."""
-        self._unwinding.add(task)
-        task.add_done_callback(self._unwinding.discard)
+    def cancel_handler(self, task: asyncio.Task[None]) -> None:
+        """Cancel the handler task of an ended call, and keep a reference to it until it exits."""
+        self._cancelled_handlers.add(task)
+        task.add_done_callback(self._cancelled_handlers.discard)
         task.cancel()
 
-    def compress(self, call: ServerCall, wish: grpc.Compression | None) -> None:
-        """Compresses a call's responses, if its caller can read that."""
-        wanted = compression.encoding_of(wish)
+    def compress(self, call: ServerCall, algorithm: grpc.Compression | None) -> None:
+        """Enable compression for a call's responses, if the client accepts the algorithm."""
+        wanted = compression.encoding_of(algorithm)
         accepted = next((value for name, value in call.head.fields if name == b"grpc-accept-encoding"), b"")
         if wanted in [part.strip() for part in accepted.split(b",")]:
             call.encoding = wanted
 
-    # ---- the end -----------------------------------------------------------------------------------------------------
+    # ---- closing -------------------------------------------------------------------------------------------
 
     async def stop(self, grace: float | None) -> None:
-        """Stops; calls in flight get `grace` seconds. Whoever calls it again may shorten that, and waits as well."""
+        """Stop the server, giving calls in flight `grace` seconds to finish.
+
+        A later call may shorten the grace period. Every call waits until the server has stopped.
+        """
         if self._stopping is None:
             self._close_ports()
             self._idle = asyncio.Event()
             self._stopping = asyncio.get_running_loop().create_task(self._stop(grace))
-            for link in list(self._links):
-                link.connection.go_away()
+            for protocol in list(self._links):
+                protocol.connection.go_away()
         else:
             _, late = await asyncio.wait((self._stopping,), timeout=grace or 0.0)
             if late:
@@ -341,32 +352,32 @@ class Server(grpc.aio.Server):
             except TimeoutError:
                 pass
         self._cancel_calls()
-        if self._unwinding:
-            await asyncio.wait(list(self._unwinding), timeout=limits.CLOSE_SECONDS_MAX)
+        if self._cancelled_handlers:
+            await asyncio.wait(list(self._cancelled_handlers), timeout=limits.CLOSE_SECONDS_MAX)
         if grace:
             try:
-                async with asyncio.timeout(LAST_WORDS_SECONDS):
+                async with asyncio.timeout(CLIENT_CLOSE_WAIT_SECONDS):
                     while self._links:
                         self._idle.clear()
                         await self._idle.wait()
             except TimeoutError:
                 pass
-        for link in list(self._links):
-            link.close()
-        if self._unpackers is not None:
-            self._unpackers.shutdown(wait=False, cancel_futures=True)
-        for timer in (self._watch, self._keepalive):
+        for protocol in list(self._links):
+            protocol.close()
+        if self._decompression_executor is not None:
+            self._decompression_executor.shutdown(wait=False, cancel_futures=True)
+        for timer in (self._timeout_timer, self._keepalive):
             if timer is not None:
                 timer.cancel()
         self._stopped.set()
 
     def _cancel_calls(self) -> None:
-        for link in list(self._links):
-            for call in list(link.connection.streams.values()):
+        for protocol in list(self._links):
+            for call in list(protocol.connection.streams.values()):
                 call.shut_down(SHUTDOWN_DETAILS)
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:
-        """Waits for the end; True: the time was too short."""
+        """Wait until the server has stopped. Return True if `timeout` seconds passed first."""
         try:
             async with asyncio.timeout(timeout):
                 await self._stopped.wait()
@@ -376,13 +387,13 @@ class Server(grpc.aio.Server):
 
 
 class _Connections:
-    """The connections of a server's links, each time they are looked at."""
+    """A live view of a server's connections, for the memory quota."""
 
-    def __init__(self, links: dict[ServerLink, None]) -> None:
-        self._links = links
+    def __init__(self, protocols: dict[ServerProtocol, None]) -> None:
+        self._links = protocols
 
     def __iter__(self) -> Any:
-        return iter([link.connection for link in self._links])
+        return iter([protocol.connection for protocol in self._links])
 
 
 def server(
@@ -392,5 +403,15 @@ def server(
     maximum_concurrent_rpcs: int | None = None,
     compression: grpc.Compression | None = None,
 ) -> Server:
-    """A server, as `grpc.aio.server` makes one, for handlers that need no threads."""
+    """Create a server, like `grpc.aio.server`. Handlers must be async, because there is no thread pool.
+
+    Args:
+        handlers: Generic handlers to register.
+        options: gRPC channel arguments as (name, value) pairs. Unknown names are ignored.
+        maximum_concurrent_rpcs: Further calls fail with RESOURCE_EXHAUSTED. None means no limit.
+        compression: The default compression for responses.
+
+    Returns:
+        A server that has no ports yet and is not started.
+    """
     return Server(handlers or (), options, maximum_concurrent_rpcs, compression)

@@ -1,4 +1,4 @@
-"""`grpc.aio.ServicerContext` over one call: what a handler may ask, and say, about it."""
+"""The `grpc.aio.ServicerContext` that an async handler receives for its call."""
 
 from __future__ import annotations
 
@@ -19,13 +19,16 @@ if TYPE_CHECKING:
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 
-def _check_words(details: Any) -> None:
+def _check_details(details: Any) -> None:
     if details is not None and not isinstance(details, str):
         raise TypeError(f"details must be str, not {type(details).__name__}")
 
 
 class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
-    """See grpc.aio's documentation; `status`, `message` and `trailing` are what the handler has said so far."""
+    """An implementation of `grpc.aio.ServicerContext`.
+
+    `status`, `message` and `trailing` hold the code, details and trailing metadata that the handler has set.
+    """
 
     message = ""
     trailing: Any = ()
@@ -35,29 +38,29 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
     def __init__(self, call: ServerCall) -> None:
         self._call = call
 
-    # ---- for the call ------------------------------------------------------------------------------------------------
+    # ---- used by `ServerCall` ------------------------------------------------------------------------------
 
     @property
     def status(self) -> int:
-        """The number of the status that the handler chose."""
+        """The numeric status code that the handler set. It is OK by default, and UNKNOWN if invalid."""
         code = self._code
         number = 0 if code is None else code if isinstance(code, int) else code.value[0]
         return number if number in _CODES else 2
 
     @property
     def failed(self) -> bool:
-        """Whether the handler chose another status than OK."""
+        """True if the handler set a status other than OK."""
         return self._code is not None and self.status != 0
 
-    # ---- grpc.aio.ServicerContext ------------------------------------------------------------------------------------
+    # ---- grpc.aio.ServicerContext --------------------------------------------------------------------------
 
     async def read(self) -> Any:
-        """The next message of the request; `grpc.aio.EOF` at its end."""
+        """Return the next request message, or `grpc.aio.EOF` at the end of the stream."""
         self._check()
         return await read_request(self._call)
 
     async def write(self, message: Any) -> None:
-        """Sends a response, and waits until it has left."""
+        """Send a response, and wait while flow control or backpressure blocks it."""
         self._check()
         await write_response(self._call, message)
 
@@ -66,7 +69,7 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
             raise grpc.aio.UsageError("RPC already finished.")
 
     async def send_initial_metadata(self, initial_metadata: Any) -> None:
-        """Sends the initial metadata now. Raises UsageError when they were sent before."""
+        """Send the initial metadata now. Raises UsageError if it has been sent already."""
         self._check()
         if self._call.headers_sent:
             raise grpc.aio.UsageError("Send initial metadata failed: already sent")
@@ -75,12 +78,12 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
             self._call.send_headers()
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Any = ()) -> NoReturn:
-        """Ends the call with a status; raises always."""
+        """Set an error status and raise `grpc.aio.AbortError` to end the handler."""
         if self._aborted:
             raise grpc.aio.UsageError("Abort already called!")
         if code in (0, grpc.StatusCode.OK):
-            raise ValueError("a call cannot be aborted with OK")
-        _check_words(details)
+            raise ValueError("abort() requires a status code other than OK")
+        _check_details(details)
         self._aborted = True
         self._code = code
         self.message = details or ""
@@ -89,102 +92,105 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
         raise grpc.aio.AbortError("Locally aborted.")
 
     async def abort_with_status(self, status: grpc.Status) -> NoReturn:
-        """Ends the call with a status object; raises always."""
+        """Abort the call with the code, details and trailing metadata of `status`."""
         await self.abort(status.code, status.details, status.trailing_metadata)
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
-        """Metadata that go out with the status."""
+        """Set the metadata that is sent with the status."""
         self.trailing = trailing_metadata
 
     def trailing_metadata(self) -> Any:
-        """What was set."""
+        """Return the trailing metadata that the handler has set."""
         return self.trailing
 
     def invocation_metadata(self) -> Any:
-        """The caller's metadata."""
+        """Return the metadata that the client sent."""
         return self._call.head.metadata
 
     def set_code(self, code: Any) -> None:
-        """The status, where it is not OK."""
+        """Set the status code of the call."""
         self._code = code
 
     def code(self) -> Any:
-        """What was set."""
+        """Return the status code that the handler has set, or None."""
         return _CODES.get(self._code, self._code) if isinstance(self._code, int) else self._code
 
     def set_details(self, details: str) -> None:
-        """Words beside the status."""
-        _check_words(details)
+        """Set the status details of the call."""
+        _check_details(details)
         self.message = details or ""
 
     def details(self) -> str:
-        """What was set."""
+        """Return the status details that the handler has set."""
         return self.message
 
     def set_compression(self, compression: grpc.Compression) -> None:
-        """Compresses the responses, where the caller can read that. Raises RuntimeError once headers are sent."""
+        """Compress the responses if the client accepts that. Raises RuntimeError after headers are sent."""
         if self._call.headers_sent:
-            raise RuntimeError("compression must be set before anything is sent")
+            raise RuntimeError("compression must be set before the initial metadata is sent")
         self._call.server.compress(self._call, compression)
 
     def disable_next_message_compression(self) -> None:
-        """Leaves the next message as it is: for secrets beside text that others chose (CRIME, BREACH)."""
-        self._call.next_is_plain = True
+        """Send the next message uncompressed, to protect secrets from attacks such as CRIME and BREACH."""
+        self._call.skip_next_compression = True
 
     def peer(self) -> str:
-        """The caller's address, as "ipv4:127.0.0.1:1234"."""
+        """Return the client's address, such as "ipv4:127.0.0.1:1234"."""
         return str(self._call.link.peer)
 
     def peer_identities(self) -> Iterable[bytes] | None:
-        """Names in the caller's certificate; None without one."""
+        """Return the names in the client's certificate, or None if there is no certificate."""
         key = self.peer_identity_key()
         return self.auth_context().get(key) if key else None
 
     def peer_identity_key(self) -> str | None:
-        """Which entry of `auth_context` holds `peer_identities`."""
+        """Return the key of the `auth_context` entry that holds `peer_identities`."""
         context = self.auth_context()
         return next(
             (key for key in ("x509_subject_alternative_name", "x509_common_name") if key in context), None
         )
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        """What is known about how the caller is connected."""
+        """Return the security properties of the client's connection."""
         found: Mapping[str, Iterable[bytes]] = self._call.link.auth_context
         return found
 
     def time_remaining(self) -> float | None:  # type: ignore[override]
-        """Seconds to the deadline; None without one."""
+        """Return the seconds until the deadline, or None if there is no deadline."""
         deadline = self._call.deadline
         return None if deadline is None else max(0.0, deadline - self._call.server.loop.time())
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """`callback(context)` follows when the call is over."""
+        """Register `callback(context)` to run when the call ends."""
         self._call.add_done_callback(callback)
 
     def cancelled(self) -> bool:
-        """Whether the caller has gone, or the deadline passed."""
+        """Return True if the call was cancelled by the client, its deadline or a server shutdown."""
         return self._call.is_cancelled
 
     def done(self) -> bool:
-        """Whether the call is over."""
+        """Return True if the call has ended."""
         return self._call.is_over
 
 
 async def write_response(call: ServerCall, response: Any) -> None:
-    """Sends a response; returns when it has left. Raises `Refused`, and CancelledError when the caller has gone."""
+    """Send a response, and wait while flow control or backpressure blocks it.
+
+    Raises `CallRejected` if the response is too large, and CancelledError if the call has ended.
+    """
     data = call.serialized(response)
     if call.is_over:
-        raise asyncio.CancelledError("the call is over")
+        raise asyncio.CancelledError("the call has ended")
     call.send_headers()
-    call.written_in_turn += 1
+    call.writes_since_yield += 1
     if call.send_framed(data):
-        if call.written_in_turn >= limits.WORK_PER_TURN_MAX:
-            call.written_in_turn = 0
+        if call.writes_since_yield >= limits.WORK_PER_TURN_MAX:
+            call.writes_since_yield = 0
             await asyncio.sleep(0)
     else:
-        call.written_in_turn = 0
+        call.writes_since_yield = 0
         if call.drained is None:
             call.drained = call.server.loop.create_future()
-        await asyncio.shield(call.drained)  # Several may wait.
+        await asyncio.shield(call.drained)  # Several writers may share this future.
         if call.is_over:
-            raise asyncio.CancelledError("the call is over")
+            raise asyncio.CancelledError("the call has ended")

@@ -1,4 +1,4 @@
-"""What a server logs about those who connect: aloud once a minute, so that none of them can fill a disk."""
+"""Rate-limits warnings that clients can trigger, so that they cannot fill the disk with logs."""
 
 from __future__ import annotations
 
@@ -11,22 +11,25 @@ QUIET_SECONDS = 60.0
 
 
 class ThrottledLog:
-    """One kind of fault."""
+    """Logs one kind of warning at most once a minute."""
 
-    __slots__ = ("_quiet_until", "_unsaid")
+    __slots__ = ("_quiet_until", "_suppressed")
 
     def __init__(self) -> None:
         self._quiet_until = float("-inf")
-        self._unsaid = 0
+        self._suppressed = 0
 
     def warning(self, now: float, text: str, *values: Any) -> None:
-        """A warning; within a minute of the last one a debug line, which the next warning counts. `now`: monotonic seconds."""
+        """Log a warning, or only a debug message if the last warning was less than a minute ago.
+
+        The next warning reports how many were suppressed. `now` is the monotonic time in seconds.
+        """
         if now < self._quiet_until:
-            self._unsaid += 1
+            self._suppressed += 1
             logger.debug(text, *values)
             return
-        if self._unsaid:
-            text += f" ({self._unsaid} more like this since the last such line)"
+        if self._suppressed:
+            text += f" ({self._suppressed} similar warnings were suppressed)"
         self._quiet_until = now + QUIET_SECONDS
-        self._unsaid = 0
+        self._suppressed = 0
         logger.warning(text, *values)

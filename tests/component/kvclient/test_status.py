@@ -109,7 +109,7 @@ def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(
             True,
         ),
         (
-            "failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: the server does not answer in time",
+            "failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: the connection attempt timed out",
             True,
         ),
         (

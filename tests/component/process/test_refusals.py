@@ -56,9 +56,9 @@ def test_address_that_is_taken_is_told_through_the_transport() -> None:
 
 def test_start_that_fails_says_where_to_look_further() -> None:
     """Its own words first; the way on where the system's words have none."""
-    full = cannot_start(OutOfSpace("no space for the next log segment; nothing was written"))
+    full = cannot_start(OutOfSpace("no space for the next WAL segment; nothing was written"))
     assert full.startswith(
-        "no space for the next log segment; nothing was written. Free space on that file system"
+        "no space for the next WAL segment; nothing was written. Free space on that file system"
     )
     files = cannot_start(OSError(errno.EMFILE, "Too many open files"))
     assert "raise the limit of open files" in files

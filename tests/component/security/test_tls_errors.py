@@ -170,9 +170,9 @@ async def test_server_logs_each_reason_for_a_failed_handshake_once(caplog: pytes
     assert [
         warning.removeprefix("the TLS handshake with 127.0.0.1 failed: the client") for warning in warnings
     ] == [
-        " ended it, probably because it does not accept this server's certificate (TLSV1_ALERT_UNKNOWN_CA)",
-        "'s certificate is refused: certificate has expired",
-        "'s certificate is refused: certificate is not yet valid",
+        " aborted it, probably because it rejects this server's certificate (TLSV1_ALERT_UNKNOWN_CA)",
+        "'s certificate was rejected: certificate has expired",
+        "'s certificate was rejected: certificate is not yet valid",
     ]
 
 

@@ -123,7 +123,10 @@ def _socket(path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("make", "words"),
-    [(_file, "is not a directory: remove it, or correct node.data_dir"), (_dangling, "is a link to nothing")],
+    [
+        (_file, "is not a directory: remove it, or correct node.data_dir"),
+        (_dangling, "is a dangling symbolic link"),
+    ],
     ids=["file", "dangling link"],
 )
 def test_directory_that_is_none_is_refused(tmp_path: Path, make: Callable[[Path], None], words: str) -> None:
@@ -138,7 +141,7 @@ def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
     """It cannot be created: the message has the reason and the whole path."""
     _file(tmp_path / "f")
     with pytest.raises(
-        UnusableDirectory, match=rf"{tmp_path}/f/n1 cannot be created or reached: .*Not a directory"
+        UnusableDirectory, match=rf"cannot create the data directory {tmp_path}/f/n1: .*Not a directory"
     ):
         take(tmp_path / "f" / "n1")
 
@@ -146,13 +149,13 @@ def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "make", "words"),
     [
-        ("store", _file, "kvnode needs a directory with that name"),
-        ("FORMAT", Path.mkdir, "kvnode needs a regular file with that name"),
-        ("FORMAT.new", Path.mkdir, "kvnode needs a regular file with that name"),
-        ("ballast", Path.mkdir, "kvnode needs a regular file with that name"),
-        ("log-0000000000000001", _dangling, "kvnode needs a regular file with that name"),
-        ("log-spare", os.mkfifo, "kvnode needs a regular file with that name"),
-        ("snapshot-3", _socket, "kvnode needs a regular file with that name"),
+        ("store", _file, "is not a directory"),
+        ("FORMAT", Path.mkdir, "is not a regular file"),
+        ("FORMAT.new", Path.mkdir, "is not a regular file"),
+        ("ballast", Path.mkdir, "is not a regular file"),
+        ("log-0000000000000001", _dangling, "is not a regular file"),
+        ("log-spare", os.mkfifo, "is not a regular file"),
+        ("snapshot-3", _socket, "is not a regular file"),
     ],
 )
 def test_file_in_the_way_is_refused_by_its_name(
@@ -161,7 +164,7 @@ def test_file_in_the_way_is_refused_by_its_name(
     """Where a node's own file should be is something else: that is said, nothing is opened, and nothing is made beside it."""
     make(tmp_path / name)
     with pytest.raises(
-        UnusableDirectory, match=f"{tmp_path}/{name} is in the way: {words}; move it elsewhere"
+        UnusableDirectory, match=f"{tmp_path}/{name} {words}, but kvnode needs one with that name: move it"
     ):
         take(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == [name]
@@ -173,7 +176,7 @@ def test_directory_of_another_user_is_refused_to_root(tmp_path: Path) -> None:
     os.chown(tmp_path, NOBODY, NOBODY)
     with pytest.raises(
         UnusableDirectory,
-        match="belongs to nobody, who could not use what root makes in it: run kvnode as nobody",
+        match="belongs to nobody, who could not use files that root creates in it: run kvnode as nobody",
     ):
         take(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -186,7 +189,7 @@ def test_directory_that_may_not_be_written_is_refused(open_path: Path) -> None:
     path.mkdir(mode=0o755)
     said = as_nobody(lambda: take(path))
     assert said == (
-        f"UnusableDirectory: the data directory {path} belongs to root, and nobody may not write there: run kvnode as root, or "
+        f"UnusableDirectory: the data directory {path} belongs to root and is not writable by nobody: run kvnode as root, or "
         f"as root: chown -R nobody {path}"
     )
 
@@ -199,8 +202,8 @@ def test_directory_behind_a_closed_one_is_refused(open_path: Path) -> None:
     os.chown(path, NOBODY, NOBODY)
     (open_path / "closed").chmod(0o700)
     assert as_nobody(lambda: obstacle(str(path))) == (
-        f"the data directory {path} cannot be reached by nobody (Permission denied): let that user pass through the "
-        "directories above it"
+        f"the data directory {path} is not accessible to nobody (Permission denied): give that user "
+        "execute permission on its parent directories"
     )
 
 
@@ -209,7 +212,7 @@ def test_directory_that_may_not_be_created_is_refused(open_path: Path) -> None:
     """The command that makes it is part of the message."""
     said = as_nobody(lambda: take(open_path / "n1"))
     assert said == (
-        f"UnusableDirectory: the data directory {open_path}/n1 cannot be created or reached: {open_path}/n1: Permission "
+        f"UnusableDirectory: cannot create the data directory {open_path}/n1: {open_path}/n1: Permission "
         f"denied: as root: install -d -o nobody -m 700 {open_path}/n1"
     )
 
@@ -226,7 +229,8 @@ def test_file_of_another_user_is_refused_by_its_name(open_path: Path, name: str)
         os.chown(one, NOBODY, NOBODY)
     said = as_nobody(lambda: take(path))
     assert (
-        f"{path}/{name} belongs to root, and nobody may not write it: as root: chown -R nobody {path}" in said
+        f"{path}/{name} belongs to root and is not writable by nobody: as root: chown -R nobody {path}"
+        in said
     )
 
 

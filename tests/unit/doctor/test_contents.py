@@ -152,7 +152,7 @@ def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> 
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert levels(found) == [FINE[0], ("log", Severity.PROBLEM)]
-    assert "log file log-0000000000000001 is damaged at byte 512" in found[1].found
+    assert "WAL segment log-0000000000000001 is corrupt at byte 512" in found[1].found
     assert "restore the whole data directory" in found[1].advice
     assert state_of(tmp_path) == before
 
@@ -190,7 +190,7 @@ def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
     (tmp_path / "store" / "data.mdb").write_bytes(b"nonsense" * 2048)
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
-    assert f"the store in {tmp_path}/store is damaged" in found[3].found
+    assert f"the store in {tmp_path}/store is corrupt" in found[3].found
 
 
 def test_log_that_takes_long_is_read_in_part(tmp_path: Path) -> None:

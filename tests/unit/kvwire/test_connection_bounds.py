@@ -178,7 +178,7 @@ def test_blocks_of_many_fields_are_not_remembered_by_hundreds(is_last: bool) -> 
             cores.feed(server, h2.headers(number, block) + h2.rst(number), count * 1.0)
     assert server.closed is None
     decoder = server._decoder
-    remembered = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._beginnings.values()]]
+    remembered = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._prefixes.values()]]
     assert (
         sum(remembered)
         <= (limits.HEADER_MEMO_ENTRIES_MAX + limits.HEADER_MEMO_FIELDS_MAX) * limits.HEADER_MEMO_FIELDS_MAX

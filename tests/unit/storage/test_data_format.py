@@ -94,18 +94,18 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
     [
         (
             b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
-            f"data has data format 9, of a newer release; this one, {__version__}, reads format 1 to 2. Nothing was changed. "
-            "Install kvnode 3.4.0. (Do not start a copy from before that",
+            f"data has data format 9, from a newer release, but kvnode {__version__} reads format 1 to 2. Nothing was changed. "
+            "Install kvnode 3.4.0. Do not start from an older copy",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
         (
             b"kvnode data format 9\nwritten by kvnode \x1b[31m\n",
             "Install a release of kvnode that reads format 9",
         ),
-        (b"\0", "data/FORMAT does not say which format the data directory has: it begins with b'\\x00'"),
-        (b"kvnode data format 0\n", "does not say"),
-        (b"kvnode data format 1", "does not say"),
-        (b"kvnode data format 11111111111111111111\n", "does not say"),
+        (b"\0", "data/FORMAT is not a valid format file: it starts with b'\\x00'"),
+        (b"kvnode data format 0\n", "is not a valid format file"),
+        (b"kvnode data format 1", "is not a valid format file"),
+        (b"kvnode data format 11111111111111111111\n", "is not a valid format file"),
         (b"x" * 100_000, "begins with b'xxxx"),
     ],
 )
@@ -129,9 +129,7 @@ def test_format_file_that_is_empty_is_refused(machine: Machine) -> None:
     """An empty file is not a mark, and no crash of ours leaves one: it must not pass for a new directory."""
     machine.disk.preallocate(FORMAT_NAME, 1)
     machine.truncate(FORMAT_NAME, 0)
-    with pytest.raises(
-        UnknownFormat, match="FORMAT does not say which format the data directory has: it is empty"
-    ):
+    with pytest.raises(UnknownFormat, match="FORMAT is not a valid format file: it is empty"):
         settle(machine.restart(), WHERE)
 
 
@@ -151,7 +149,7 @@ def test_format_of_one_segment_that_is_newer_is_refused_by_the_log(machine: Mach
     write_log(machine.disk)
     age_segment(machine.disk, 9)
     before = machine.content()
-    with pytest.raises(UnknownFormat, match=f"log file {SEGMENT} has data format 9"):
+    with pytest.raises(UnknownFormat, match=f"WAL segment {SEGMENT} has data format 9"):
         machine.recovered()
     assert machine.content() == before
 
@@ -161,7 +159,7 @@ def test_format_file_lost_beside_a_damaged_segment_leaves_the_verdict_to_the_log
     write_log(machine.disk)
     machine.flip_bit(SEGMENT, 8 * 20)
     settle(machine.restart(), WHERE)
-    with pytest.raises(Corrupt, match="first frame is damaged"):
+    with pytest.raises(Corrupt, match="first frame is corrupt"):
         machine.recovered()
 
 

@@ -269,7 +269,7 @@ def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", failing_with(errno.ENOSPC))
         patch.setattr(os, "ftruncate", failing_with(errno.EIO))
-        with pytest.raises(DiskFailed, match="cannot give back the space"):
+        with pytest.raises(DiskFailed, match="cannot release the space"):
             disk.preallocate("a", 1024)
     disk.close_all()
 

@@ -242,7 +242,7 @@ def test_log_with_a_missing_segment_is_corrupt(machine: Machine) -> None:
         log.write(entries(i, 10))
     machine.disk.remove("log-0000000000000002")
     with pytest.raises(
-        Corrupt, match="log-0000000000000002 is damaged at byte 0: the file is missing"
+        Corrupt, match="log-0000000000000002 is corrupt at byte 0: the file is missing"
     ) as caught:
         machine.recovered()
     assert caught.value.metadata["file"] == "log-0000000000000002"

@@ -177,7 +177,7 @@ def test_log_with_damage_in_the_middle_is_corrupt_and_left_alone(machine: Machin
     before = machine.content()
     with pytest.raises(
         Corrupt,
-        match=rf"{FIRST} is damaged at byte 1536: frame 4 is damaged, and more .* restore the whole data directory",
+        match=rf"{FIRST} is corrupt at byte 1536: frame 4 is corrupt, and more .* restore the whole data directory",
     ):
         machine.recovered()
     assert machine.content() == before
@@ -189,7 +189,7 @@ def test_log_with_a_zeroed_header_and_a_later_frame_is_corrupt(machine: Machine)
     for i in range(3):
         log.write([entry(i, 900)])
     machine.disk.write(FIRST, SECTOR_SIZE_BYTES, bytes(SECTOR_SIZE_BYTES))
-    with pytest.raises(Corrupt, match="frame 2 is damaged, and frame 3 follows at byte 1536"):
+    with pytest.raises(Corrupt, match="frame 2 is corrupt, and frame 3 follows at byte 1536"):
         machine.recovered()
 
 
@@ -216,7 +216,7 @@ def test_log_with_a_damaged_header_of_the_last_frame_is_corrupt(machine: Machine
     log, _ = machine.recovered()
     log.write([entry(1)])
     machine.flip_bit(FIRST, 8 * (SECTOR_SIZE_BYTES + 20))
-    with pytest.raises(Corrupt, match="the header of frame 2 is damaged"):
+    with pytest.raises(Corrupt, match="the header of frame 2 is corrupt"):
         machine.recovered()
 
 
@@ -241,7 +241,7 @@ def test_log_with_damage_in_a_full_segment_is_corrupt(machine: Machine) -> None:
     machine.disk.write(FIRST, 0, good)
     last_frame = good.rfind(MAGIC)
     machine.disk.write(FIRST, last_frame, bytes(used - last_frame))
-    with pytest.raises(Corrupt, match=f"{SECOND} is damaged at byte 0: frame .* does not follow"):
+    with pytest.raises(Corrupt, match=f"{SECOND} is corrupt at byte 0: frame .* does not follow"):
         machine.recovered()
 
 

@@ -62,11 +62,11 @@ def test_record_arbitrary_bytes_are_a_record_or_corrupt(data: bytes) -> None:
 
 def test_record_of_unknown_type_is_corrupt_and_hints_at_a_newer_version() -> None:
     """A record from the future is refused, not skipped."""
-    with pytest.raises(Corrupt, match="unknown type 9"):
+    with pytest.raises(Corrupt, match="unknown WAL record type 9"):
         decode(b"\x09abc")
 
 
 def test_record_encode_refuses_what_is_no_record() -> None:
     """A caller's mistake is not written to disk."""
-    with pytest.raises(TypeError, match="tuple is not a record"):
+    with pytest.raises(TypeError, match="tuple is not a WAL record"):
         encode((1, 2))  # type: ignore[arg-type]

@@ -76,9 +76,9 @@ def test_staging_ignores_duplicates_and_refuses_gaps(machine: Machine) -> None:
     staging = Staging(machine.disk, 3)
     staging.append(0, chunks[0], crcs[0])
     staging.append(0, chunks[0], crcs[0])
-    with pytest.raises(ValueError, match="does not continue"):
+    with pytest.raises(ValueError, match="expected a chunk at byte"):
         staging.append(len(chunks[0]) + 1, chunks[1], crcs[1])
-    with pytest.raises(ValueError, match="does not continue"):
+    with pytest.raises(ValueError, match="expected a chunk at byte"):
         staging.append(len(chunks[0]) - 1, chunks[1], crcs[1])
     for chunk, crc in zip(chunks[1:], crcs[1:], strict=True):
         staging.append(staging.size_bytes, chunk, crc)
