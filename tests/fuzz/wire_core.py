@@ -102,7 +102,7 @@ def play(direction: bytes, data: bytes, sizes: Sequence[int]) -> Outcome:
     for size in itertools.cycle(sizes):
         cores.feed(core, data[at : at + size], 0.0)
         check(core)
-        output += core.take()
+        output += cores.take_output(core)
         at += size
         if at >= len(data):
             break

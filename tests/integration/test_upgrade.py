@@ -105,6 +105,6 @@ async def _roll(cluster: Playground) -> None:
     await asyncio.to_thread(cluster.stop, "n3")
     with pytest.raises(PlaygroundError) as refused:
         await asyncio.to_thread(cluster.start, "n3")
-    assert f"has data format {MAX_SUPPORTED + 1}, of a newer release" in refused.value.log_tail
+    assert f"has data format {MAX_SUPPORTED + 1}, from a newer release" in refused.value.log_tail
     with next_release():
         await asyncio.to_thread(cluster.start, "n3")

@@ -44,6 +44,11 @@ def message_of(received: tuple[int, bytes]) -> bytes:
     return message
 
 
+def take_output(connection: Connection[Any]) -> bytes:
+    """Empty the output buffer of a connection and return its contents."""
+    return b"".join(connection.take_parts())
+
+
 def read_now(inbox: MessageQueue) -> bytes | None:
     """The next message of an inbox, None where there is none; never waits, but for the turns that it gives to others."""
     if inbox.is_empty:
@@ -287,7 +292,7 @@ class Pair:
     def collect(self) -> None:
         """What both sides have put is under way, and within the windows."""
         for receiver, sender in (("server", self.client), ("client", self.server)):
-            data = sender.take()
+            data = take_output(sender)
             self._flows[receiver].on_sent(data)
             self._underway[receiver] += data
 

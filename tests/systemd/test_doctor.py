@@ -58,7 +58,7 @@ def test_doctor_of_a_stopped_service_finds_what_would_keep_it_from_starting(host
         machine.run("chgrp", "kvnode", "/etc/kvnode/n3.toml")
     assert [finding["name"] for finding in told][:2] == ["configuration", "data directory"]
     assert "/etc/kvnode/n3.toml cannot be read by kvnode" in told[0]["found"]
-    assert "/var/lib/kvnode/n3/ballast belongs to root, and kvnode may not write it" in told[1]["found"]
+    assert "/var/lib/kvnode/n3/ballast belongs to root and is not writable by kvnode" in told[1]["found"]
     machine.run("sh", "-c", told[1]["advice"].removeprefix("As root: "))
     host.start("n3")
 

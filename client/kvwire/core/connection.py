@@ -187,10 +187,6 @@ class Connection(Generic[AnyStream]):
         if self._out_size > limits.OUTPUT_BATCH_BYTES_MAX:
             self.on_output_full()
 
-    def take(self) -> bytes:
-        """Empty the output buffer and return its contents."""
-        return b"".join(self.take_parts())
-
     def take_parts(self) -> list[bytes | memoryview]:
         """Empty the output buffer and return its contents, in several parts if that avoids copying."""
         out = self._out

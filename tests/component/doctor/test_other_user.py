@@ -42,7 +42,7 @@ def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
     assert f"install -d -o nobody -m 700 {open_path}/n1" in found.advice
     (open_path / "n1").mkdir(mode=0o700)
     (found,) = check_directory(missing)
-    assert (found.level, "nobody may not write there" in found.found) == (Severity.PROBLEM, True)
+    assert (found.level, "not writable by nobody" in found.found) == (Severity.PROBLEM, True)
     os.chown(open_path / "n1", NOBODY, NOBODY)
     (found,) = check_directory(missing)
     assert found == (

@@ -23,7 +23,7 @@ def served(streams: int = 1, **sizes: int) -> ServerConnection:
     server, _ = cores.server_core(**sizes)
     cores.feed(server, h2.PREFACE + h2.settings() + h2.settings_ack(), 0.0)
     cores.feed(server, b"".join(h2.headers(number, BLOCK) for number in range(1, 2 * streams, 2)), 0.0)
-    server.take()
+    cores.take_output(server)
     assert len(server.streams) == streams
     return server
 
@@ -32,7 +32,7 @@ def goaway_code(core: Connection[Any]) -> int | None:
     """The code of the GOAWAY that waits to be taken."""
     codes = [
         int.from_bytes(payload[4:8], "big")
-        for kind, _, _, payload in cores.FrameReader().feed(core.take())
+        for kind, _, _, payload in cores.FrameReader().feed(cores.take_output(core))
         if kind == 7
     ]
     return codes[-1] if codes else None
@@ -84,7 +84,7 @@ def test_calls_that_are_refused_at_once_are_no_flood() -> None:
         cores.feed(server, h2.headers(number, BLOCK), 1.0)
         server.streams[number].answer_end(b"8")
         cores.feed(server, h2.data(number, framed(b"request"), end=True), 1.0)
-        server.take()
+        cores.take_output(server)
     assert server.closed is None
 
 
@@ -105,7 +105,7 @@ def test_streams_that_a_peer_makes_us_reset_are_counted_as_its_resets(again: Any
         if server.closed is not None:
             assert goaway_code(server) == frames.ENHANCE_YOUR_CALM
             return
-        server.take()
+        cores.take_output(server)
     raise AssertionError("resets went on and on")
 
 
@@ -192,10 +192,10 @@ def test_connection_that_fails_says_nothing_behind_its_goaway() -> None:
     for number in range(1, 80, 2):
         cores.feed(server, h2.data(number, h2.message(bytes(10), length=size)), 0.0)
     assert server.large_messages._waiting
-    server.take()
+    cores.take_output(server)
     cores.feed(server, h2.frame(frames.PUSH_PROMISE, 0, 1, bytes(8)), 0.0)
     assert server.closed is not None
-    kinds = [kind for kind, _, _, _ in cores.FrameReader().feed(server.take())]
+    kinds = [kind for kind, _, _, _ in cores.FrameReader().feed(cores.take_output(server))]
     assert kinds == [frames.GOAWAY]
     assert server.held == 0
 
@@ -207,7 +207,7 @@ def test_message_of_nearly_two_gigabytes_is_let_in_by_legal_updates() -> None:
     assert server.closed is None
     updates = [
         payload
-        for kind, _, _, payload in cores.FrameReader().feed(server.take())
+        for kind, _, _, payload in cores.FrameReader().feed(cores.take_output(server))
         if kind == frames.WINDOW_UPDATE
     ]
     assert updates
@@ -225,7 +225,7 @@ def test_padding_that_uses_up_a_window_is_given_back() -> None:
         cores.feed(server, h2.data(1, padding=255), 0.0)
     updates = [
         number
-        for kind, _, number, _ in cores.FrameReader().feed(server.take())
+        for kind, _, number, _ in cores.FrameReader().feed(cores.take_output(server))
         if kind == frames.WINDOW_UPDATE
     ]
     assert server.closed is None

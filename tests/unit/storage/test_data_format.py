@@ -106,7 +106,7 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
         (b"kvnode data format 0\n", "is not a valid format file"),
         (b"kvnode data format 1", "is not a valid format file"),
         (b"kvnode data format 11111111111111111111\n", "is not a valid format file"),
-        (b"x" * 100_000, "begins with b'xxxx"),
+        (b"x" * 100_000, "starts with b'xxxx"),
     ],
 )
 def test_format_that_is_unknown_is_refused_and_nothing_is_changed(
@@ -138,7 +138,7 @@ def test_format_file_lost_beside_newer_segments_is_refused(machine: Machine) -> 
     write_log(machine.disk)
     age_segment(machine.disk, 9)
     before = machine.content()
-    with pytest.raises(UnknownFormat, match="data has data format 9, of a newer release"):
+    with pytest.raises(UnknownFormat, match="data has data format 9, from a newer release"):
         settle(machine.restart(), WHERE)
     assert machine.content() == before
 

@@ -101,7 +101,7 @@ def test_staging_damaged_on_the_disk_is_corrupt(machine: Machine) -> None:
     staging = Staging(machine.disk, 3)
     append_all(staging, list(encode_chunks(some_rows(100), 512)))
     machine.flip_bit("snapshot-3", 8 * 1000)
-    with pytest.raises(Corrupt, match="snapshot-3: the chunk at byte"):
+    with pytest.raises(Corrupt, match="snapshot-3: the staged chunk at byte"):
         list(staging.finish())
 
 
