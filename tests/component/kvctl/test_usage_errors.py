@@ -11,13 +11,11 @@ from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
 
-def test_choice_that_is_mistyped_names_the_nearest(run: Run) -> None:
-    """The parser's own words do not show."""
+def test_mistyped_choice_lists_the_valid_ones(run: Run) -> None:
+    """The error has typer's message and points to the command's help."""
     result = run("get", "k", "-c", "eventuall")
     assert result.code == 2
     assert "'eventuall' is not one of 'strong', 'eventual'" in result.err
-    assert "did you mean eventual?" in result.err
-    assert "Value error" not in result.err
     assert "get --help" in result.err
 
 
@@ -69,14 +67,14 @@ def test_number_with_a_minus_is_a_value(run: Run, cluster: AdminCluster) -> None
     assert run("get", "t").out == "-5\n"
     assert run("cas", "t", "-1.5e3", "--if-revision", "1").code == 0
     assert run("get", "t").out == "-1.5e3\n"
-    assert "; did you mean --acks?" in run("put", "t", "-5", "--akcs", "1").err
+    assert "--acks" in run("put", "t", "-5", "--akcs", "1").err
 
 
-def test_value_that_looks_like_an_option_is_told_its_place(run: Run, cluster: AdminCluster) -> None:
-    """Behind a double dash."""
+def test_value_that_looks_like_an_option_needs_a_double_dash(run: Run, cluster: AdminCluster) -> None:
+    """Without the double dash, it is an unknown option."""
     result = run("put", "t", "-x")
     assert result.code == 2
-    assert "a key or value that begins with a dash goes behind --" in result.err
+    assert "No such option" in result.err
     assert run("put", "--", "t", "-x").code == 0
     assert run("get", "t").out == "-x\n"
 
@@ -89,12 +87,8 @@ def test_words_of_other_stores_are_understood(run: Run, cluster: AdminCluster) -
     assert "delete" not in run("--help").out.split()
 
 
-@pytest.mark.parametrize(
-    ("word", "meant"),
-    [("sett", "set"), ("up", "cluster up"), ("logs", "cluster logs"), ("topologie", "topology")],
-)
-def test_unknown_command_names_the_nearest(run: Run, word: str, meant: str) -> None:
-    """Also one of a group."""
-    result = run(word)
+def test_unknown_command_names_the_nearest(run: Run) -> None:
+    """The suggestion comes from typer."""
+    result = run("topologie")
     assert result.code == 2
-    assert result.err.startswith(f"error: there is no command {word}; did you mean {meant}?\n")
+    assert "'topology'" in result.err

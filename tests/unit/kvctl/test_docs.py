@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import typer
 
+from kvctl.cli.usage_errors import Command
 from tests.support.kvctl_runner import PROGRAM
 from tests.support.source_files import ROOT
 
@@ -33,6 +34,8 @@ def typed(page: Path) -> Iterator[list[str]]:
 def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
     """As the program would, without doing anything. Raises the parser's errors."""
     context = typer.Context(command, parent=parent)
+    if isinstance(command, Command):
+        arguments = command.escape_negative_numbers(arguments)
     _, rest, _ = command.make_parser(context).parse_args(list(arguments))
     if getattr(command, "commands", None) and rest:
         _, below, after = command.resolve_command(context, rest)
