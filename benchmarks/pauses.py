@@ -80,7 +80,7 @@ async def resize() -> dict[str, bool]:
     def work() -> None:
         for _ in range(4):
             kvctl(playground, "cluster", "add")
-        kvctl(playground, "node", "copies", 1, "--wait")
+        kvctl(playground, "node", "replication-factor", 1, "--wait")
         for name in reversed(playground.names[1:]):
             kvctl(playground, "cluster", "remove", name)
 

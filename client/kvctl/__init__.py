@@ -1,4 +1,4 @@
-"""kvctl: the command line of kvnode, its local playground and its demo.
+"""The kvctl command-line tool, including the local playground and the demo.
 
-Owns nothing that runs inside a server: it speaks the public API, and starts daemons as processes of their own.
+kvctl never runs inside a server. It uses the public API, and starts playground nodes as separate processes.
 """

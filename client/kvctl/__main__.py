@@ -1,4 +1,4 @@
-"""`kvctl` and `python -m kvctl`: the command line, or what must be installed for it."""
+"""Entry point of `kvctl` and `python -m kvctl`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvctl.cli.errors import not_installed
 
 
 def main() -> None:
-    """The program. The SDK's wheel brings it along, and not all that it imports: that is the extra `cli`."""
+    """Run kvctl, or explain how to install the `cli` extra if one of its dependencies is missing."""
     try:
         from kvctl.app import main as run
     except ModuleNotFoundError as error:

@@ -1,6 +1,7 @@
-"""The command line's root: `kvctl` itself, and which files its commands are in.
+"""Defines the root `kvctl` command and registers all subcommands.
 
-Whatever is slow to import (gRPC, rich, the SDK) is imported inside the commands, so that help and completion are quick.
+Commands import slow dependencies such as gRPC and the SDK lazily, so that help and shell completion stay
+fast.
 """
 
 from __future__ import annotations
@@ -28,40 +29,41 @@ from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
 
 COMMANDS = (
-    *(
-        "keys",
-        "watch",
-        "lock",
-        "lease",
-        "txn",
-        "import_export",
-        "status",
-        "inspect",
-        "node",
-        "backup",
-        "stats",
-        "health",
-        "latency",
-        "report",
-        "trace",
-        "availability",
-        "bench",
-        "fault",
-    ),
-    *("cert", "access", "playground", "demo"),
+    "keys",
+    "watch",
+    "lock",
+    "lease",
+    "txn",
+    "import_export",
+    "status",
+    "inspect",
+    "node",
+    "backup",
+    "stats",
+    "health",
+    "latency",
+    "report",
+    "trace",
+    "availability",
+    "bench",
+    "fault",
+    "cert",
+    "access",
+    "playground",
+    "demo",
 )
-"""The files in `kvctl/commands/`, in the order in which help shows what they add."""
+"""The modules in `kvctl.commands`, in the order in which the help lists their commands."""
 
 
-def show_version(wanted: bool) -> None:
-    """--version"""
-    if wanted:
+def show_version(requested: bool) -> None:
+    """Print the version and exit if --version was given."""
+    if requested:
         from importlib.metadata import PackageNotFoundError, version
 
         try:
             print(f"kvctl {version('kvnode-client')}")
         except PackageNotFoundError:
-            print("kvctl, from a checkout that is not installed")
+            print("kvctl (version unknown: the package is not installed)")
         raise SystemExit(0)
 
 
@@ -77,29 +79,28 @@ def root(
         bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")
     ] = False,
 ) -> None:
-    """Read, write and look after a kvnode cluster."""
+    """Read and write keys, and administer a kvnode cluster."""
     context.obj = Context(endpoints, directory, output or Output.TABLE, timeout)
 
 
-for file in COMMANDS:
-    import_module(f"kvctl.commands.{file}")
+for module in COMMANDS:
+    import_module(f"kvctl.commands.{module}")
 
 
 def main() -> None:
-    """The program."""
-    os.environ.setdefault(
-        "GRPC_VERBOSITY", "NONE"
-    )  # gRPC's own remarks about connections are not for kvctl's users
+    """Run the command line and exit with the command's exit code."""
+    # gRPC's own connection logs would clutter kvctl's error messages.
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     prepare()
     try:
         with interruptible():
             try:
                 app()
-            except SystemExit as ending:
-                if ending.code == ExitCode.INTERRUPTED:
+            except SystemExit as system_exit:
+                if system_exit.code == ExitCode.INTERRUPTED:
                     discard_output()  # A flush could wait forever for the reader of a pipe.
                 raise
             finally:
                 sys.stdout.flush()
-    except OSError as error:  # of what the parser prints: help, the version, completion
+    except OSError as error:  # Printing the help, the version or completions failed.
         sys.exit(int(report_failure(error, as_json=False)))

@@ -1,4 +1,4 @@
-"""Replaces a file atomically, and keeps its permissions."""
+"""Replaces a file atomically while preserving its permissions."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EPIPE, errno.EIO
 def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` when the block succeeds. If the block fails, `path` is unchanged.
 
-    A symbolic link is followed. A FIFO, a device, or an open descriptor such as /dev/fd/3 is written to directly.
+    A symbolic link is followed. A FIFO, a device or a descriptor such as /dev/fd/3 is written directly.
 
     Args:
-        path: The target. An existing file keeps its mode, and also its owner and group if this user may set them.
+        path: The target. An existing file keeps its mode, and its owner and group where permitted.
         mode: The mode of a new file, before the umask is applied.
 
     Raises:
@@ -32,7 +32,7 @@ def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     try:
         descriptor = descriptor_named(path)
         if descriptor is not None or (path.exists() and not path.is_file()):
-            with _naming(path):
+            with _errors_for(path):
                 direct = open(path if descriptor is None else os.dup(descriptor), "wb")  # noqa: SIM115
             with direct:
                 try:
@@ -49,7 +49,7 @@ def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 
 def descriptor_named(path: Path) -> int | None:
-    """Return the file descriptor that a path such as /dev/stdout or /dev/fd/3 stands for, or None for any other path."""
+    """Return the file descriptor that a path such as /dev/stdout or /dev/fd/3 refers to, or None."""
     for _ in range(_SYMLINKS_MAX):
         if path.name.isdecimal() and os.path.realpath(path.parent) == os.path.realpath("/dev/fd"):
             return int(path.name)
@@ -62,38 +62,42 @@ def descriptor_named(path: Path) -> int | None:
 def _replace(path: Path, mode: int) -> Iterator[BinaryIO]:
     target = path.resolve()
     # The name is random because two processes may write the same target, and short enough for any target.
-    draft = target.with_name(f"{target.name[:50]}.{os.urandom(4).hex()}.part")
+    temporary = target.with_name(f"{target.name[:50]}.{os.urandom(4).hex()}.part")
     with ExitStack() as stack:
-        with _naming(path):
+        with _errors_for(path):
             directory = os.open(target.parent, os.O_RDONLY)
             stack.callback(os.close, directory)
-            stack.callback(draft.unlink, missing_ok=True)
+            stack.callback(temporary.unlink, missing_ok=True)
             exists = target.exists()
-            descriptor, is_named = _create(draft, 0o600 & target.stat().st_mode if exists else mode)
+            descriptor, is_named = _create(temporary, 0o600 & target.stat().st_mode if exists else mode)
             file = stack.enter_context(open(descriptor, "wb"))
             if exists:
                 _copy_permissions(target, descriptor)
         yield file
-        with _naming(path):
+        with _errors_for(path):
             file.flush()
             os.fsync(descriptor)
             if not is_named:
-                # Without a directory descriptor, Python before 3.13 calls link(2), which does not follow the symbolic link.
-                os.link(f"{_OWN_DESCRIPTORS}/{descriptor}", draft.name, dst_dir_fd=directory)
-            os.replace(draft, target)
+                # Without a directory descriptor, Python before 3.13 calls link(2), which does not follow the
+                # symbolic link.
+                os.link(f"{_OWN_DESCRIPTORS}/{descriptor}", temporary.name, dst_dir_fd=directory)
+            os.replace(temporary, target)
             os.fsync(directory)
 
 
-def _create(draft: Path, mode: int) -> tuple[int, bool]:
-    """Create the temporary file. Return its descriptor, and whether it has a name: one without vanishes even after SIGKILL."""
+def _create(temporary: Path, mode: int) -> tuple[int, bool]:
+    """Create the temporary file, and return its descriptor and whether it has a name.
+
+    An unnamed file is preferred because it disappears even after SIGKILL.
+    """
     if hasattr(os, "O_TMPFILE") and os.path.isdir(_OWN_DESCRIPTORS):
         with suppress(OSError):  # Some file systems, such as NFS, do not support it.
-            return os.open(draft.parent, os.O_WRONLY | os.O_TMPFILE, mode), False
-    return os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
+            return os.open(temporary.parent, os.O_WRONLY | os.O_TMPFILE, mode), False
+    return os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
 
 
 def _copy_permissions(source: Path, descriptor: int) -> None:
-    """Copy the owner, group, ACL and mode as far as this user and the file system allow, without ever granting more access."""
+    """Copy the owner, group, ACL and mode where permitted, without ever granting more access."""
     old = source.stat()
     mode = stat.S_IMODE(old.st_mode)
     for owner, group in ((-1, old.st_gid), (old.st_uid, -1)):
@@ -111,8 +115,8 @@ def _copy_permissions(source: Path, descriptor: int) -> None:
 
 
 @contextmanager
-def _naming(path: Path) -> Iterator[None]:
-    """Make an error name the user's path instead of the temporary file."""
+def _errors_for(path: Path) -> Iterator[None]:
+    """Make an OSError report the user's path instead of the temporary file."""
     try:
         yield
     except OSError as error:

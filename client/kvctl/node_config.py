@@ -1,4 +1,4 @@
-"""The configuration of a node that founds or joins a cluster: whom to ask, and what the cluster is."""
+"""Generates the configuration file of a node that bootstraps or joins a cluster."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ def config_of(
     home: Path | None = None,
     trust_domain: str = "",
 ) -> str:
-    """Return the configuration as TOML, for `kvnode run --config`.
+    """Return a node's configuration as TOML, for `kvnode run --config`.
 
-    `members` maps names to addresses and includes this node. `home` is an absolute directory for the node's credentials and
-    data; without it they are where the systemd unit expects them.
+    `members` maps names to addresses and includes this node. `home` is an absolute directory for the node's
+    credentials and data. Without it, the paths are those that the systemd unit expects.
     """
     from kvcommon.addresses import is_loopback
 
@@ -28,7 +28,7 @@ def config_of(
     security = (
         f"credentials = {_quoted(credentials)}"
         if has_tls
-        else "allow_insecure = true  # as the other nodes are"
+        else "allow_insecure = true  # the other nodes also run without TLS"
     )
     if trust_domain:
         security += f"\ntrust_domain = {json.dumps(trust_domain)}"
@@ -46,12 +46,11 @@ def config_of(
         f"shards = {shards}",
         "",
         "[cluster.members]",
-        *(f"{json.dumps(member)} = {json.dumps(where)}" for member, where in members.items()),
+        *(f"{json.dumps(member)} = {json.dumps(address)}" for member, address in members.items()),
     ]
     return "\n".join(lines) + "\n"
 
 
 def _quoted(path: Path | str) -> str:
-    return json.dumps(
-        str(path), ensure_ascii=False
-    )  # TOML does not accept the surrogate pairs of JSON's escapes.
+    # TOML does not accept the surrogate pairs that JSON uses in escapes.
+    return json.dumps(str(path), ensure_ascii=False)

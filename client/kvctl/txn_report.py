@@ -1,9 +1,8 @@
-"""What the nodes say about transactions, put together: whose word counts, in which order, and what a transaction waits for.
+"""Merges the replicas' reports on multi-shard transactions, for `kvctl txn list` and `kvctl txn show`.
 
-Owns the merging and the sentence. Pure: it talks to nobody and prints nothing.
-
-A transaction is decided by its anchor's log and ends on each shard by itself, so that shards, and a shard's replicas, may know
-different parts of the truth at one moment. None of it is wrong: whoever knows a decision knows the decision.
+The log of the anchor shard decides a transaction, and each participant applies the decision independently.
+Shards and replicas may therefore report different states at the same moment. A decision never changes, so any
+replica that reports one is authoritative. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,121 +16,131 @@ from kvctl.cli.format import enum_name
 from kvctl.cli.output import Encoding
 
 KEYS_SHOWN_MAX = 3
-"""Of a transaction, in a table."""
+"""The number of keys that a table cell shows for one transaction."""
 _ENDED = (pb.TRANSACTION_STATE_COMMITTED, pb.TRANSACTION_STATE_ABORTED)
 
 
 class ReplicaTxnStatus(NamedTuple):
-    """A transaction as one node's replica of one shard knows it."""
+    """The state of a transaction on one node's replica of one shard."""
 
     node: str
     info: cluster_pb2.TransactionInfo
 
 
 class TxnStatus(NamedTuple):
-    """Where a transaction stands."""
+    """The overall state of a transaction, merged from all replicas."""
 
     decision: str
-    """ "committed" or "aborted"; empty: nothing is decided."""
+    """Either "committed" or "aborted", or empty while the transaction is undecided."""
     waits_for: list[int]
-    """Shards: for their votes, for the anchor's decision, or for what was decided to be applied there."""
+    """The shards that still have to vote, decide, or apply the decision."""
     sentence: str
-    """All of it for a person."""
+    """A human-readable summary."""
 
 
 def state_name(state: int) -> str:
-    """PREPARED; a state from a newer node is its number."""
+    """Return a state's name, such as PREPARED, or its number if the state is unknown."""
     return enum_name(pb.TransactionState, state)
 
 
 def started(transaction_id: str) -> int:
-    """The hybrid logical clock of a transaction's start, the first part of its name; 0 if it has none."""
+    """Return the HLC start timestamp that begins a transaction id, or 0 if the id has none."""
     start = transaction_id.partition(".")[0]
     return int(start) if start.isascii() and start.isdigit() else 0
 
 
-def anchor_of(sightings: Iterable[ReplicaTxnStatus]) -> int | None:
-    """The shard that decides on one transaction; None: it ended, and only how is still known."""
-    return next((sighting.info.anchor for sighting in sightings if sighting.info.participants), None)
+def anchor_of(reports: Iterable[ReplicaTxnStatus]) -> int | None:
+    """Return the shard that decides a transaction, or None if only the final outcome is still recorded."""
+    return next((report.info.anchor for report in reports if report.info.participants), None)
 
 
-def one_per_shard(
-    sightings: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str]
-) -> list[ReplicaTxnStatus]:
-    """Of each transaction and shard the leader's word: followers may be behind. `leaders` has those that answered; of a shard
-    whose leader did not, the replica's that knows most.
+def one_per_shard(reports: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str]) -> list[ReplicaTxnStatus]:
+    """Select one report for each transaction and shard.
+
+    The leader's report is preferred, because followers may lag. `leaders` contains only the leaders that
+    responded. For other shards, the most advanced replica's report is used.
     """
     chosen: dict[tuple[str, int], ReplicaTxnStatus] = {}
-    for sighting in sightings:
-        info = sighting.info
-        if not info.leader and leaders.get(info.shard, sighting.node) != sighting.node:
+    for report in reports:
+        info = report.info
+        if not info.leader and leaders.get(info.shard, report.node) != report.node:
             continue
-        before = chosen.setdefault((info.transaction_id, info.shard), sighting)
+        before = chosen.setdefault((info.transaction_id, info.shard), report)
         if (info.leader, info.state, info.index) > (before.info.leader, before.info.state, before.info.index):
-            chosen[info.transaction_id, info.shard] = sighting
+            chosen[info.transaction_id, info.shard] = report
     return list(chosen.values())
 
 
-def in_order(sightings: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
-    """Under way first, the oldest first; then those that ended, the latest first. A transaction's shards stay together, the
-    anchor first; a shard's replicas too, the leader first.
-    """
-    sightings = list(sightings)
-    under_way = {sighting.info.transaction_id for sighting in sightings if sighting.info.state not in _ENDED}
+def in_order(reports: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
+    """Sort reports: in-flight transactions oldest first, then finished transactions newest first.
 
-    def place(sighting: ReplicaTxnStatus) -> tuple[object, ...]:
-        info = sighting.info
-        ended = info.transaction_id not in under_way
+    Within a transaction the anchor shard comes first, and within a shard the leader comes first.
+    """
+    reports = list(reports)
+    in_flight = {report.info.transaction_id for report in reports if report.info.state not in _ENDED}
+
+    def sort_key(report: ReplicaTxnStatus) -> tuple[object, ...]:
+        info = report.info
+        ended = info.transaction_id not in in_flight
         start = started(info.transaction_id)
         age = (ended, -start if ended else start, info.transaction_id)
-        return (*age, info.shard != info.anchor, info.shard, not info.leader, sighting.node)
+        return (*age, info.shard != info.anchor, info.shard, not info.leader, report.node)
 
-    return sorted(sightings, key=place)
+    return sorted(reports, key=sort_key)
 
 
-def standing(sightings: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> TxnStatus:
-    """Where one transaction stands, from what all replicas say; there is at least one."""
-    infos = {sighting.info.shard: sighting.info for sighting in one_per_shard(sightings, leaders)}
-    infos = infos or {sighting.info.shard: sighting.info for sighting in sightings}
-    states = {sighting.info.state for sighting in sightings}
-    holding = {shard for shard, info in infos.items() if info.state == pb.TRANSACTION_STATE_PREPARED}
+def standing(reports: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> TxnStatus:
+    """Merge the replicas' reports on one transaction. `reports` must not be empty."""
+    infos = {report.info.shard: report.info for report in one_per_shard(reports, leaders)}
+    infos = infos or {report.info.shard: report.info for report in reports}
+    states = {report.info.state for report in reports}
+    prepared = {shard for shard, info in infos.items() if info.state == pb.TRANSACTION_STATE_PREPARED}
     if states & {pb.TRANSACTION_STATE_COMMITTING, pb.TRANSACTION_STATE_COMMITTED}:
         done = {shard for shard, info in infos.items() if info.state == pb.TRANSACTION_STATE_COMMITTED}
-        waits_for = sorted(holding.union(*(info.unresolved for info in infos.values())) - done)
+        waits_for = sorted(prepared.union(*(info.unresolved for info in infos.values())) - done)
         decision = "committed"
-        sentence = "It is committed; no shard that answers has anything left to do."
+        sentence = "The transaction is committed on all shards that responded."
         if waits_for:
-            sentence = f"It is committed. It waits for {shards_text(waits_for)} to apply its writes and give the locks back."
+            sentence = (
+                "The transaction is committed. "
+                f"It is waiting for {shards_text(waits_for)} to apply the writes and release the locks."
+            )
     elif pb.TRANSACTION_STATE_ABORTED in states:
-        waits_for = sorted(holding)
+        waits_for = sorted(prepared)
         decision = "aborted"
-        sentence = "It is aborted; no shard that answers holds a lock of it."
+        sentence = "The transaction is aborted. All shards that responded have released its locks."
         if waits_for:
-            sentence = f"It is aborted. It waits for {shards_text(waits_for)} to give the locks back."
+            sentence = (
+                "The transaction is aborted. "
+                f"It is waiting for {shards_text(waits_for)} to release the locks."
+            )
     else:
-        anchor = anchor_of(sightings) or 0
+        anchor = anchor_of(reports) or 0
         shards = {anchor}.union(infos, *(info.participants for info in infos.values()))
         missing = sorted(shards - set(infos))
         decision = ""
         waits_for = missing or [anchor]
-        sentence = f"All its shards have voted yes. It waits for shard {anchor}, its anchor, to decide."
+        sentence = (
+            f"All shards have voted yes. The transaction is waiting for its anchor, shard {anchor}, "
+            "to decide."
+        )
         if missing:
             votes = f"vote{'s' * (len(missing) > 1)} of {shards_text(missing)}"
-            sentence = f"Nothing is decided. It waits for the {votes}; shard {anchor} decides."
-    silent = [shard for shard in waits_for if shard not in leaders]
-    if silent:
-        sentence += f" No leader of {shards_text(silent)} answers."
+            sentence = f"The transaction is undecided. It is waiting for the {votes}; shard {anchor} decides."
+    leaderless = [shard for shard in waits_for if shard not in leaders]
+    if leaderless:
+        sentence += f" No leader of {shards_text(leaderless)} responded."
     return TxnStatus(decision, waits_for, sentence)
 
 
 def shards_text(shards: Sequence[int]) -> str:
-    """shard 3; shards 3 and 5; shards 3, 5 and 7."""
+    """Format shard numbers, such as "shard 3" or "shards 3, 5 and 7"."""
     *most, last = map(str, shards)
     return f"shards {', '.join(most)} and {last}" if most else f"shard {last}"
 
 
 def keys_text(encoding: Encoding, keys: Sequence[bytes], prefixes: Sequence[bytes] = ()) -> str:
-    """Some keys for a cell of a table, and how many more there are; prefixes end in `*`."""
+    """Format the first few keys and the number of the remaining ones. Prefixes end in `*`."""
     shown = [encoding.shorten(key) for key in keys] + [f"{encoding.shorten(prefix)}*" for prefix in prefixes]
     more = len(shown) - KEYS_SHOWN_MAX
     return ", ".join(shown[:KEYS_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -17,9 +17,7 @@ from kvnode.doctor.target import Target, as_user
 
 NAME = "configuration"
 _WILDCARDS = ("0.0.0.0", "[::]")
-_COPIES_CHANGE = (
-    "before the first start of the cluster; a cluster that runs has it changed by: kvctl node copies {}"
-)
+_COPIES_CHANGE = "before the first start of the cluster; a cluster that runs has it changed by: kvctl node replication-factor {}"
 
 
 def check_invalid(error: ConfigError) -> list[Finding]:

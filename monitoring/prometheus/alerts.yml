@@ -55,7 +55,7 @@ groups:
           summary: "{{ $labels.peer }} is FAILED in the eyes of another node"
           description: >-
             kvctl events says who found out, when and why. If only some nodes see it so, a link is broken and not the node:
-            compare kvctl members at each of them.
+            compare kvctl liveness at each of them.
           runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
 
       - alert: KvnodeShardWithoutLeader
@@ -134,7 +134,7 @@ groups:
           summary: "{{ $labels.instance }}: the 99th percentile of fsync is {{ $value | humanizeDuration }}"
           description: >-
             Every strong write waits for the fsync of its leader and of one more replica. What else writes to this disk? Is it
-            about to fail (SMART, the kernel's log)? kvctl transfer moves leaderships away meanwhile.
+            about to fail (SMART, the kernel's log)? kvctl transfer-leader moves leaderships away meanwhile.
           runbook: docs/latency.md
 
       - alert: KvnodeDiskStalled

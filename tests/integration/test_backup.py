@@ -37,7 +37,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             async with harness.Writers(kv, "load") as writers:
                 await writers.progress()
                 before = dict(writers.ledger.strong)
-                saving = asyncio.create_task(asyncio.to_thread(kvctl, old, "backup", file, "--hold-ms", 300))
+                saving = asyncio.create_task(asyncio.to_thread(kvctl, old, "backup", file, "--pause-ms", 300))
 
                 async def transfer() -> None:
                     while not saving.done():

@@ -42,7 +42,7 @@ def one_node(directory: Path, transport: str, key_type: str) -> Iterator[Playgro
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     """A node with the users idle, who has no permissions, and operator."""
     with one_node(tmp_path_factory.mktemp("causes"), "kvwire", "ECDSA P-256") as running:
-        for name, rights in (("idle", []), ("operator", ["--operate"])):
+        for name, rights in (("idle", []), ("operator", ["--operator"])):
             kvctl(running, "role", "set", name, *rights)
             kvctl(running, "user", "set", name, name)
         yield running

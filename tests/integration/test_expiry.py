@@ -112,7 +112,7 @@ def test_export_and_import_leave_leases_locks_and_barriers_alone(
         ] == ["exported/plain"]
         assert "keys of leases, locks or barriers" in exported.stderr
         older = json.dumps({"key": ticket.key.decode(), "value": "", "ttl": 0.1})
-        assert "left out: 1 key of locks or barriers" in run(cluster, "import", "-", text=older).stdout
+        assert "skipped 1 key of locks or barriers" in run(cluster, "import", "-", text=older).stdout
         assert kv.get(ticket.key).lease == ticket.lease
 
 

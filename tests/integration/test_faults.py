@@ -69,7 +69,7 @@ async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed
     others = [name for name in cluster.names if name != lone]
     await _put_at(cluster, lone, b"before")
     said = await asyncio.to_thread(_kvctl, cluster, "fault", "partition", lone)
-    assert said.count(": cut") == 4, said
+    assert said.count(": all dropped") == 4, said
     await harness.until_async(
         lambda: _put_at(cluster, others[0], b"during", timeout=2), what="a write without the old leader"
     )

@@ -101,7 +101,7 @@ def test_export_into_a_full_pipe_ends_at_sigterm(filled: Playground) -> None:
         harness.until(lambda: not select.select([], [pipe], [], 0)[1])
         process.terminate()
         assert process.wait(TIMEOUT_S) == 143
-        assert b"Exporting ended after" in process.stderr.read()
+        assert b"Exporting stopped after" in process.stderr.read()
 
 
 def test_backup_to_dev_stdout_holds_nothing_but_the_backup(filled: Playground, tmp_path: Path) -> None:

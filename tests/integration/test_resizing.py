@@ -22,7 +22,7 @@ def resize(cluster: Playground, size: int) -> None:
     while len(cluster.names) < size:
         kvctl(cluster, "cluster", "add")
     if size < 3:
-        kvctl(cluster, "node", "copies", str(size), "--wait")
+        kvctl(cluster, "node", "replication-factor", str(size), "--wait")
     while len(cluster.names) > size:
         kvctl(cluster, "cluster", "remove", cluster.names[-1])
     await_rest(cluster)

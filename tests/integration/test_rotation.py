@@ -91,7 +91,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
 def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) -> None:
     """Neither keys, nor a say in who is a member."""
     with secured(tmp_path, {}, "kvwire") as (cluster, authority):
-        kvctl(cluster, "node", "remove", "n3", "--copies", 1, "-t", 30)
+        kvctl(cluster, "node", "remove", "n3", "--replication-factor", 1, "-t", 30)
         cluster.wait_removed("n3", 60)
         with blocking_channel(
             cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")

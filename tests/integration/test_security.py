@@ -555,7 +555,7 @@ def test_node_that_was_down_or_is_full_lets_nobody_in_who_may_not(house: House) 
     """A revocation names it; and it does not go by its disk when it is back."""
     shown = house.who["missed"] = house.token("writer")
     house.cluster.stop("n3")
-    assert kvctl(house.cluster, "token", "revoke", shown.token[4:16], "-t", 30)["untold"] == ["n3"]
+    assert kvctl(house.cluster, "token", "revoke", shown.token[4:16], "-t", 30)["unconfirmed"] == ["n3"]
     house.cluster.start("n3")
     house.disconnect()
     assert house.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in (

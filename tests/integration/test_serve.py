@@ -233,7 +233,7 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
                 for _ in range(10):
                     await kv.session().put("again", "new")
         shown = await asyncio.to_thread(_kvctl_get, "again", cluster.endpoints[0], kept)
-        assert (shown.returncode, "remove the file" in shown.stderr) == (6, True), shown
+        assert (shown.returncode, "remove the --session file" in shown.stderr) == (6, True), shown
 
 
 def _kvctl_get(key: str, endpoint: str, session: Path) -> subprocess.CompletedProcess[str]:

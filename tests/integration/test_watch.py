@@ -140,11 +140,11 @@ def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(
         assert json.loads(data.stdout.readline())["value"] == "two\nlines"
         sync_client.put("cli/a", "2")
         sync_client.delete("cli/a")
-        assert " ms late: " in text.stdout.readline()
+        assert " ms latency: " in text.stdout.readline()
         assert text.stdout.readline().startswith("delete\tcli/a\t\twas 2; ")
         text.send_signal(signal.SIGINT)
         assert (text.wait(10), text.stderr.read(), data.wait(10)) == (0, "", 0)
-        token = json.loads(data.stdout.readline())["token"]
+        token = json.loads(data.stdout.readline())["resume_token"]
     with running(*watch, "--resume", token) as resumed:
         assert next(line for line in resumed.stdout if not line.startswith("resync")) == "delete\tcli/a\n"
 

@@ -64,7 +64,7 @@ class BackupRestore(Fault):
         async with board.disks:
             self._begins(board, number)
             with tempfile.TemporaryDirectory(dir=board.playground.directory.parent) as place:
-                if await kvctl(board, "backup", f"{place}/backup", "--hold-ms", "200", "-t", "5"):
+                if await kvctl(board, "backup", f"{place}/backup", "--pause-ms", "200", "-t", "5"):
                     await self._compare(board, Path(place))
             self._ends(board, number)
 

@@ -156,10 +156,12 @@ class Drain(Fault):
         async with board.disks:
             name = self.nodes[0]
             self._begins(board, number)
-            await kvctl(board, "node", "drain", name, "--copies", "1" if len(board.addresses) < 4 else "3")
+            await kvctl(
+                board, "node", "drain", name, "--replication-factor", "1" if len(board.addresses) < 4 else "3"
+            )
             await asyncio.sleep(self.duration_s)
             await kvctl(board, "node", "add", name)
-            await kvctl(board, "node", "copies", "3")
+            await kvctl(board, "node", "replication-factor", "3")
             await await_rest(board)
             self._ends(board, number)
 

@@ -1,7 +1,7 @@
-"""What the shell offers for a node's name and a shard's number.
+"""Shell completion of node names and shard numbers.
 
-Owns where the words come from: a playground's files, else any node that answers at once. Never fails, never prints, never waits
-for long: whoever presses the tab key asked for nothing more.
+Candidates come from the playground's files, or else from any node that responds quickly. Completion never
+fails, prints or blocks for long.
 """
 
 from __future__ import annotations
@@ -14,59 +14,61 @@ import typer
 
 from kvctl.cli.options import Context
 
-ANSWER_TIMEOUT_S = 0.4
+RESPONSE_TIMEOUT_S = 0.4
 
 
 def complete_node(context: typer.Context, incomplete: str) -> list[str]:
-    """Names of the cluster's nodes."""
-    return [name for name in _known(context)[0] if name.startswith(incomplete)]
+    """Complete the name of a cluster node."""
+    return [name for name in _nodes_and_shards(context)[0] if name.startswith(incomplete)]
 
 
 def complete_shard(context: typer.Context, incomplete: str) -> list[str]:
-    """Numbers of the cluster's shards."""
-    return [str(shard) for shard in range(_known(context)[1]) if str(shard).startswith(incomplete)]
+    """Complete a shard number."""
+    return [str(shard) for shard in range(_nodes_and_shards(context)[1]) if str(shard).startswith(incomplete)]
 
 
 def complete_daemon(context: typer.Context, incomplete: str) -> list[str]:
-    """Names of the playground's nodes that are not on the command line yet, for `kvctl cluster`."""
+    """Complete the name of a playground node that is not on the command line yet."""
     from kvctl.playground.current import directory_of
 
     given = context.params.get("names") or ()
     with contextlib.suppress(Exception):
-        names = _in_playground(directory_of(_call(context).directory))[0]
+        names = _from_playground(directory_of(_common_options(context).directory))[0]
         return [name for name in names if name.startswith(incomplete) and name not in given]
     return []
 
 
-def _known(context: typer.Context) -> tuple[list[str], int]:
-    """The nodes' names, and how many shards there are."""
-    with contextlib.suppress(Exception):  # whatever it is, the shell wants words or nothing
-        call = _call(context)
-        return _in_playground(call.playground) if call.playground is not None else _asked(call)
+def _nodes_and_shards(context: typer.Context) -> tuple[list[str], int]:
+    """Return the node names and the number of shards."""
+    with contextlib.suppress(Exception):  # Any error just means that there are no candidates.
+        options = _common_options(context)
+        return (
+            _from_playground(options.playground) if options.playground is not None else _from_cluster(options)
+        )
     return [], 0
 
 
-def _in_playground(directory: Path) -> tuple[list[str], int]:
+def _from_playground(directory: Path) -> tuple[list[str], int]:
     from kvctl.playground.files import PlaygroundFiles
 
     record = PlaygroundFiles(directory).load()
     return list(record.nodes), record.shards
 
 
-def _asked(call: Context) -> tuple[list[str], int]:
+def _from_cluster(options: Context) -> tuple[list[str], int]:
     from kvctl.remote.admin import Admin
 
-    with Admin(call.endpoints, ANSWER_TIMEOUT_S) as admin:
-        shape = admin.topology()
-    return [member.name for member in shape.members], len(shape.shards)
+    with Admin(options.endpoints, RESPONSE_TIMEOUT_S) as admin:
+        topology = admin.topology()
+    return [member.name for member in topology.members], len(topology.shards)
 
 
-def _call(context: typer.Context) -> Context:
-    """The common options so far: of the command, else of the program."""
-    above = context.find_root().params
+def _common_options(context: typer.Context) -> Context:
+    """Return the common options parsed so far. The command's options override the root's."""
+    root_params = context.find_root().params
 
     def option(name: str) -> Any:
-        return context.params.get(name) or above.get(name)
+        return context.params.get(name) or root_params.get(name)
 
     directory = option("directory")
     return Context(option("endpoints"), None if directory is None else Path(directory))

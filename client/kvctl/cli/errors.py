@@ -1,7 +1,7 @@
-"""How a command fails: exit codes, and messages that say what happened, to what, and what to do.
+"""Exit codes, and the translation of errors into messages and hints for the user.
 
-Owns the exit codes, which scripts rely on, and the translation of every kind of error into one. Errors go to standard error;
-with `-o json` as one JSON object.
+Scripts rely on the exit codes, so they must not change. Errors are printed to standard error, as a single
+JSON object with `-o json`.
 """
 
 from __future__ import annotations
@@ -21,37 +21,41 @@ if TYPE_CHECKING:
 
 
 class ExitCode(IntEnum):
-    """What a command's exit status means."""
+    """The exit status of a command."""
 
     OK = 0
     NOT_FOUND = 1
-    """The key does not exist; the operation is unknown."""
+    """The key, write or transaction does not exist."""
     USAGE = 2
-    """Wrong arguments, or a request that the cluster refuses as invalid."""
+    """The arguments are invalid, or the cluster rejected the request as invalid."""
     COMPARE_FAILED = 3
-    """The key's revision is another one, or a sum would be out of bounds. Nothing was written."""
+    """The key has a different revision, or a sum would be out of bounds. Nothing was written."""
     UNAVAILABLE = 4
-    """No node answers, the shard has no leader, or the time is up. Nothing was written."""
+    """No node is reachable, the shard has no leader, or the timeout expired. Nothing was written."""
     OUTCOME_UNKNOWN = 5
-    """The write may or may not have taken effect: read before you write again."""
+    """The write may or may not have taken effect."""
     REFUSED = 6
-    """Overloaded, out of space, lost against another transaction, or not allowed. Nothing was written."""
+    """The request was rejected for overload, lack of space, a conflict or permissions. Nothing was written.
+    """
     INTERNAL = 7
-    """A defect, or corrupt data: of the node, or of kvctl."""
+    """A bug in the node or in kvctl, or corrupt data."""
     PLAYGROUND = 8
-    """A playground's daemon died or cannot be started, or a claim of the demo did not hold."""
+    """A playground node exited or could not be started, or a check of the demo failed."""
     OUTPUT = 9
-    """Standard output or an output file cannot take the data. Writes to the cluster may have happened."""
+    """The output could not be written. Writes to the cluster may have taken effect."""
     LOCK_BUSY = 75
-    """Somebody else holds the lock: the command was not run. (EX_TEMPFAIL; far from what commands answer themselves.)"""
+    """Another client holds the lock, so the command was not run.
+
+    This is EX_TEMPFAIL, which is unlikely to collide with the command's own exit codes.
+    """
     LOCK_LOST = 76
-    """The lock was lost: the command was ended, and may be half done."""
+    """The lock was lost, so the command was terminated and may be incomplete."""
     NOT_EXECUTABLE = 126
     """The command of `kvctl lock` cannot be executed. A shell uses the same code."""
     COMMAND_NOT_FOUND = 127
     """The command of `kvctl lock` does not exist. A shell uses the same code."""
     INTERRUPTED = 130
-    """Ctrl-C. `kvctl.cli.interrupts` turns it into 143 after SIGTERM, and into 129 after SIGHUP."""
+    """Interrupted by Ctrl-C. `kvctl.cli.interrupts` changes this to 143 for SIGTERM and 129 for SIGHUP."""
 
 
 CODES_BY_REASON = {
@@ -85,7 +89,7 @@ CODES_BY_REASON = {
     "CORRUPT": ExitCode.INTERNAL,
     "INTERNAL": ExitCode.INTERNAL,
 }
-"""`ErrorInfo.reason` -> exit code."""
+"""The exit code for each `ErrorInfo.reason`."""
 
 REASONS_BY_STATUS = {
     "INVALID_ARGUMENT": "INVALID_ARGUMENT",
@@ -101,44 +105,50 @@ REASONS_BY_STATUS = {
     "PERMISSION_DENIED": "PERMISSION_DENIED",
     "UNAUTHENTICATED": "UNAUTHENTICATED",
 }
-"""gRPC status name -> reason, for errors that carry no ErrorInfo (they come from gRPC itself, not from a node)."""
+"""The reason for each gRPC status. Used for errors from gRPC itself, which carry no ErrorInfo."""
 
 HINTS = {
-    "COMPARE_FAILED": "read the key again, and compare with the revision it has now",
-    "NOT_A_NUMBER": "numbers are whole, in decimal digits; kvctl get KEY shows what it holds",
-    "NO_LEADER": "an election takes a second or two: try again; if it lasts, see kvctl status (a majority must be up)",
-    "NOT_LEADER": "try again; see kvctl topology",
-    "UNAVAILABLE": "are the nodes up? See kvctl status, or kvctl cluster status for a playground; start one: kvctl cluster up",
-    "DEADLINE_EXCEEDED": "try a longer --timeout; see kvctl status (a majority must be up for strong operations)",
-    "OUTCOME_UNKNOWN": "it may or may not have taken effect: read the key before you write again",
-    "OVERLOADED": "try again a little later, with fewer requests at once",
-    "NO_SPACE": "delete keys, or give the nodes more disk space or a higher quota; writes resume by themselves",
+    "COMPARE_FAILED": "read the key again and retry with its current revision",
+    "NOT_A_NUMBER": "the value must be a decimal integer; check it with kvctl get KEY",
+    "NO_LEADER": "retry in a few seconds, after the election; if the error persists, "
+    "check with kvctl status that a majority of the nodes is up",
+    "NOT_LEADER": "try again; kvctl topology shows the current leaders",
+    "UNAVAILABLE": "check that the nodes are up with kvctl status (playground: kvctl cluster status), "
+    "or start a playground with kvctl cluster up",
+    "DEADLINE_EXCEEDED": "try a longer --timeout, "
+    "and check with kvctl status that a majority of the nodes is up",
+    "OUTCOME_UNKNOWN": "the write may or may not have taken effect: read the key before you write again",
+    "OVERLOADED": "try again later, with fewer concurrent requests",
+    "NO_SPACE": "delete keys, or give the nodes more disk space or a higher quota; "
+    "writes resume automatically",
     "CONFLICT": "try again",
     "SESSION_EXPIRED": "try again",
-    "SESSION_LOST": "remove the file that --session names, and a new session begins",
-    "CORRUPT": "see the node's log; its peers hold good copies",
-    "NOT_A_MEMBER": "kvctl node list, asked of a node that serves, shows who waits and what for",
-    "UNIMPLEMENTED": "is this the address of a kvnode? Its version may be older than kvctl's",
-    "UNAUTHENTICATED": "--credentials DIR, or KVCLIENT_CREDENTIALS, names a directory with ca.crt and a certificate or a token",
-    "PERMISSION_DENIED": "kvctl whoami shows what you may do",
+    "SESSION_LOST": "remove the --session file to start a new session",
+    "CORRUPT": "see the node's log; the other replicas should have intact data",
+    "NOT_A_MEMBER": "run kvctl node list against an active member to see which nodes are waiting to "
+    "join, and why",
+    "UNIMPLEMENTED": "check that this is the address of a kvnode, and that it is not older than kvctl",
+    "UNAUTHENTICATED": "set --credentials DIR or KVCLIENT_CREDENTIALS to a directory with ca.crt and a "
+    "certificate or token",
+    "PERMISSION_DENIED": "kvctl whoami shows your permissions",
     "INTERNAL": "see the node's log",
 }
-"""What to do, by reason."""
+"""The advice to print for each reason."""
 
 
 _GRPC_PREFIX = re.compile(r"failed to connect to all addresses; last error: \w+: \S+: ")
-"""It says again what was called."""
-SILENT = " does not answer: "
-"""Between an address and gRPC's word that nobody there took the call."""
+"""Matches the start of gRPC's connection errors, which only repeats the address."""
+SILENT = " is unreachable: "
+"""Separates the address from the cause in the message of a connection error."""
 NO_ANSWER = "no answer"
 
 _CONTROL = re.compile("[\\x00-\\x1f\\x7f-\\x9f\\u2028\\u2029\\u202a-\\u202e\\u2066-\\u2069]")
-"""C0, DEL and C1; separators of lines and the directions of text, which make a line look like another one."""
+"""Matches C0, DEL and C1 controls, line separators and bidirectional overrides, which can disguise output."""
 _ESCAPES = {"\n": "\\n", "\t": "\\t", "\r": "\\r"}
 
 
 def printable(text: str, keep: str = "") -> str:
-    """Text that cannot command a terminal: control characters, except those in `keep`, become escapes such as \\x1b."""
+    """Escape control characters, except those in `keep`, so that the text is safe for a terminal."""
 
     def escape(match: re.Match[str]) -> str:
         character = match[0]
@@ -152,7 +162,7 @@ def printable(text: str, keep: str = "") -> str:
 
 @dataclass
 class CliError(Exception):
-    """A failure on its way to the user."""
+    """An error to report to the user, with its exit code and an optional hint."""
 
     code: ExitCode
     reason: str
@@ -170,12 +180,12 @@ class CliError(Exception):
 
     @property
     def is_denial(self) -> bool:
-        """Whether a node answered, and denied access to this caller."""
+        """True if the node responded but denied access."""
         return self.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED")
 
     @property
     def label(self) -> str:
-        """The text that a table shows in place of the node's answer."""
+        """The short text that a table shows in place of the node's response."""
         from kvclient.errors import TLS_ADVICE
 
         if self.is_denial:
@@ -183,7 +193,7 @@ class CliError(Exception):
         return "TLS failed" if TLS_ADVICE in self.metadata else NO_ANSWER
 
     def print(self, as_json: bool) -> None:
-        """Write it to standard error."""
+        """Print the error to standard error."""
         if as_json:
             error = {"reason": self.reason, "message": self.message, "exit_code": int(self.code)}
             if self.hint:
@@ -203,18 +213,21 @@ class CliError(Exception):
 
 
 def usage(message: str, hint: str = "") -> CliError:
-    """Wrong arguments."""
+    """Return a usage error, which has exit code 2."""
     return CliError(ExitCode.USAGE, "USAGE", message, hint)
 
 
 def check_name(what: str, name: str, known: Iterable[str]) -> None:
-    """Refuse to filter by what does not exist: an empty answer would look like good news. No name: no filter."""
+    """Raise a usage error if `name` is neither empty nor in `known`.
+
+    Filtering by a mistyped name would give an empty result, which looks like good news.
+    """
     if name and name not in (names := sorted(set(known))):
         raise usage(f"there is no {what} {name}", f"the {what}s are {', '.join(names)}")
 
 
 def not_installed(error: ModuleNotFoundError) -> CliError | None:
-    """A package is missing that is not ours, and so comes with the extra `cli`."""
+    """Return an error that explains how to install the `cli` extra, or None if our own module is missing."""
     package = (error.name or "").partition(".")[0]
     if not package or package.startswith("kv"):
         return None
@@ -223,7 +236,7 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
 
 
 def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
-    """A failure that a node reported."""
+    """Return the error for an `ErrorInfo.reason`, with the matching exit code and hint."""
     from kvclient.errors import TLS_ADVICE
 
     metadata = metadata or {}
@@ -233,14 +246,14 @@ def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = No
 
 
 def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -> CliError:
-    """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
+    """Convert a failed RPC to a `CliError`. `channel` is the channel to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 
     from kvclient._auth_channel import credentials_of
     from kvclient.errors import TLS_ADVICE
     from kvcommon.tls_errors import explain_tls_failure
 
-    call: Any = error  # grpcio raises objects that are both the error and its call
+    call: Any = error  # grpcio's errors also implement the call interface.
     reason = REASONS_BY_STATUS.get(call.code().name, "INTERNAL")
     message = call.details() or reason
     metadata = {"node": address}
@@ -257,5 +270,5 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
         refused = "connection refused" in message.lower()
         message = f"{address}{SILENT}{'connection refused' if refused else _GRPC_PREFIX.sub('', message)}"
     elif reason == "DEADLINE_EXCEEDED":
-        message = f"{address} did not answer in time"
+        message = f"{address} did not respond before the timeout"
     return by_reason(reason, message, metadata)

@@ -1,4 +1,4 @@
-"""The files that commands write and read, where - is the standard stream."""
+"""Opens the input and output files of commands, where "-" means a standard stream."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from kvctl.cli.stdio import OUTPUT_FD, standard_input
 
 
 def output_name(file: str) -> str:
-    """Return "-" for another name of standard output, such as /dev/stdout, so that no summary is printed into the data."""
+    """Map aliases of standard output, such as /dev/stdout, to "-", to keep summaries out of the data."""
     return "-" if descriptor_named(Path(file)) == OUTPUT_FD else file
 
 
 @contextmanager
 def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file appears when all of it is written."""
+    """Open an output file that is replaced atomically on success, or standard output for "-"."""
     if file != "-":
         with atomic_write(Path(file), mode) as target:
             yield target
@@ -33,7 +33,7 @@ def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
 
 @contextmanager
 def reading(file: str) -> Iterator[BinaryIO]:
-    """From its beginning."""
+    """Open an input file, or standard input for "-"."""
     if file == "-":
         yield standard_input()
         return
@@ -42,7 +42,7 @@ def reading(file: str) -> Iterator[BinaryIO]:
 
 
 def sync(target: BinaryIO) -> None:
-    """Brings what was written to the disk, if that is where it goes."""
+    """Flush `target`, and fsync it if it is a regular file."""
     target.flush()
     with suppress(io.UnsupportedOperation):
         if stat.S_ISREG(os.fstat(target.fileno()).st_mode):

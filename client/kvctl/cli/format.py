@@ -1,4 +1,4 @@
-"""Names, times, sizes and numbers, as people read them and programs get them."""
+"""Formats times, sizes, numbers and protobuf messages for text and JSON output."""
 
 from __future__ import annotations
 
@@ -7,67 +7,71 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-NAMED_IN_SMALL_LETTERS = ("Role", "Consistency")
-"""Enumerations whose values are words of a sentence: leader, strong."""
+LOWERCASE_ENUMS = ("Role", "Consistency")
+"""The enums whose values are shown in lowercase, such as "leader" and "strong"."""
 HLC_COUNTER_BITS = 16
-"""The low bits of a hybrid logical clock; above them are Unix milliseconds."""
+"""The number of low bits of an HLC timestamp that hold the counter. The rest is Unix milliseconds."""
 
 
 def as_plain(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
-    """A protobuf message as JSON values: all fields, by their proto names; 64-bit numbers as numbers. Roles and states have the
-    names that people read, or with `wire_names` those of the protos (NODE_STATE_ACTIVE).
+    """Convert a protobuf message to JSON values, keyed by proto field name.
+
+    64-bit integers stay numbers, and singular bytes fields are omitted. Enum values use their display names,
+    or with `wire_names` their proto names, such as NODE_STATE_ACTIVE.
     """
-    plain: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            plain[field.name] = dict(value)
+            fields[field.name] = dict(value)
         elif field.is_repeated:
-            plain[field.name] = [
+            fields[field.name] = [
                 as_plain(item, wire_names=wire_names) if field.message_type else item for item in value
             ]
         elif field.message_type is not None:
-            plain[field.name] = as_plain(value, wire_names=wire_names)
+            fields[field.name] = as_plain(value, wire_names=wire_names)
         elif field.has_presence and not message.HasField(field.name):
-            plain[field.name] = None
+            fields[field.name] = None
         elif field.enum_type is not None:
             known = field.enum_type.values_by_number.get(value)
-            plain[field.name] = (
+            fields[field.name] = (
                 known.name if wire_names and known is not None else enum_name(field.enum_type, value)
             )
         elif field.type == field.TYPE_BYTES:
-            continue  # shown by the command, in the encoding asked for
+            continue  # The command adds this field in the requested encoding.
         else:
-            plain[field.name] = value
-    return plain
+            fields[field.name] = value
+    return fields
 
 
 def enum_name(enum: Any, number: int) -> str:
-    """The one name of a role or a state (docs/glossary.md): what the protos call NODE_STATE_ACTIVE is ACTIVE, ROLE_LEADER is
-    leader. `enum`: the generated type, or its descriptor. An unknown number, of a newer node, stands for itself.
+    """Return the display name of an enum value: ACTIVE for NODE_STATE_ACTIVE, leader for ROLE_LEADER.
+
+    `enum` is the generated type or its descriptor. An unknown value is returned as its number.
+    docs/glossary.md lists the names.
     """
     enum = getattr(enum, "DESCRIPTOR", enum)
     value = enum.values_by_number.get(number)
     if value is None:
         return str(number)
     name = str(value.name).removeprefix(enum.values_by_number[0].name.removesuffix("UNSPECIFIED"))
-    return name.lower() if enum.name in NAMED_IN_SMALL_LETTERS else name
+    return name.lower() if enum.name in LOWERCASE_ENUMS else name
 
 
 def hlc_time(hlc: int) -> str:
-    """The physical part of a hybrid logical clock, as UTC."""
+    """Format the physical part of an HLC timestamp as ISO 8601 in UTC."""
     return time_text(hlc >> HLC_COUNTER_BITS)
 
 
 def time_text(unix_ms: int) -> str:
-    """Unix milliseconds as UTC, ISO 8601."""
+    """Format Unix milliseconds as ISO 8601 in UTC."""
     return (
         datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     )
 
 
 def size_text(size_bytes: float) -> str:
-    """A size for a person: 1.5 MiB, 266 MiB."""
+    """Format a size in binary units, such as "1.5 MiB" or "266 MiB"."""
     units = ["B", "KiB", "MiB", "GiB", "TiB"]
     while round(size_bytes) >= 1024 and len(units) > 1:
         size_bytes /= 1024
@@ -76,16 +80,16 @@ def size_text(size_bytes: float) -> str:
 
 
 def numbers_text(numbers: Sequence[int]) -> str:
-    """Numbers in a sentence, those that follow each other as a range: 0 to 7, 9, 11."""
+    """Format numbers with consecutive runs collapsed, such as "0 to 7, 9, 11"."""
     parts: list[str] = []
-    for _, group in itertools.groupby(enumerate(sorted(numbers)), key=lambda one: one[1] - one[0]):
+    for _, group in itertools.groupby(enumerate(sorted(numbers)), key=lambda pair: pair[1] - pair[0]):
         run = [number for _, number in group]
         parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
     return ", ".join(parts)
 
 
 def duration_text(seconds: float) -> str:
-    """A duration for a person: 850 ms, 3.2 s, 5 min 12 s, 3 h 05 min."""
+    """Format a duration, such as "850 ms", "3.2 s", "5 min 12 s" or "3 h 05 min"."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     if seconds < 60:
@@ -98,5 +102,5 @@ def duration_text(seconds: float) -> str:
 
 
 def count_text(number: int, noun: str) -> str:
-    """1 error, 2 errors, 3,000 errors."""
+    """Format a count with its noun, such as "1 error" or "3,000 errors"."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -1,4 +1,4 @@
-"""How keys, their values and what was served look, for people and programs."""
+"""Formats keys, values and details on how a request was served, as text and JSON."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def served_json(served: Served) -> dict[str, Any]:
-    """What was served, for programs."""
+    """Return the node, role and consistency that served a request, as JSON values."""
     return {
         "node": served.node,
         "role": served.role.name.lower(),
@@ -26,17 +26,17 @@ def served_json(served: Served) -> dict[str, Any]:
 
 
 def served_text(served: Served) -> str:
-    """What was served, for people: strong, by n1 (leader), shard 3."""
-    level = served.consistency.name.lower() if served.consistency is not None else "unknown consistency"
+    """Describe how a request was served, such as "strong, by n1 (leader), shard 3"."""
+    consistency = served.consistency.name.lower() if served.consistency is not None else "unknown consistency"
     staleness = "" if not served.staleness else f", at most {duration_text(served.staleness)} behind"
-    return f"{level}, by {served.node} ({served.role.name.lower()}), shard {served.shard}{staleness}"
+    return f"{consistency}, by {served.node} ({served.role.name.lower()}), shard {served.shard}{staleness}"
 
 
-def item_json(call: Context, key: bytes, item: Any) -> dict[str, Any]:
-    """A key and what it holds, for programs."""
+def item_json(context: Context, key: bytes, item: Any) -> dict[str, Any]:
+    """Return a key with its value and metadata, as JSON values."""
     return {
-        **call.encoding.json_field("key", key),
-        **call.encoding.json_field("value", item.value),
+        **context.encoding.json_field("key", key),
+        **context.encoding.json_field("value", item.value),
         "revision": item.revision,
         "create_revision": item.create_revision,
         "version": item.version,
@@ -48,10 +48,10 @@ def item_json(call: Context, key: bytes, item: Any) -> dict[str, Any]:
     }
 
 
-def items_json(call: Context, items: Iterable[KeyValue], *, keys_only: bool) -> list[dict[str, Any]]:
-    """What a range found, for programs."""
-    plain = [item_json(call, item.key, item) for item in items]
+def items_json(context: Context, items: Iterable[KeyValue], *, keys_only: bool) -> list[dict[str, Any]]:
+    """Return the items of a range read, as JSON values."""
+    encoded = [item_json(context, item.key, item) for item in items]
     return [
         {name: value for name, value in item.items() if not (keys_only and name.startswith("value"))}
-        for item in plain
+        for item in encoded
     ]

@@ -1,4 +1,4 @@
-"""A node's word about itself, for people and programs."""
+"""Formats a node's status as text and JSON."""
 
 from __future__ import annotations
 
@@ -14,43 +14,46 @@ if TYPE_CHECKING:
 
 
 def status_json(
-    name: str, address: str, answer: cluster_pb2.StatusResponse | CliError, *, wire_names: bool = False
+    name: str, address: str, response: cluster_pb2.StatusResponse | CliError, *, wire_names: bool = False
 ) -> dict[str, Any]:
-    """One node's status for programs; state hashes in hexadecimal. `wire_names`: as for `as_plain`."""
-    if isinstance(answer, CliError):
-        return {"name": name, "address": address, "answers": False, "error": answer.message}
-    plain = as_plain(answer, wire_names=wire_names)
-    for shard in plain["shards"]:
+    """Return a node's status as JSON values, with hexadecimal state hashes.
+
+    With `wire_names`, enum values keep their proto names.
+    """
+    if isinstance(response, CliError):
+        return {"name": name, "address": address, "answers": False, "error": response.message}
+    fields = as_plain(response, wire_names=wire_names)
+    for shard in fields["shards"]:
         shard["state_hash"] = f"{shard['state_hash']:016x}"
-    return {"name": name, "address": address, "answers": True, **plain}
+    return {"name": name, "address": address, "answers": True, **fields}
 
 
-def failure_notes(answers: Mapping[str, object]) -> list[Notice]:
-    """Explain, by node name, the failures that a table can only label: denied access and failures of TLS."""
+def failure_notes(responses: Mapping[str, object]) -> list[Notice]:
+    """Return a notice for each node that denied access or failed TLS, since a table shows only a label."""
     return [
-        Notice(f"{name}: {answer.message}; {answer.hint}")
-        for name, answer in answers.items()
-        if isinstance(answer, CliError) and answer.label != NO_ANSWER
+        Notice(f"{name}: {response.message}; {response.hint}")
+        for name, response in responses.items()
+        if isinstance(response, CliError) and response.label != NO_ANSWER
     ]
 
 
-def state_text(answer: cluster_pb2.StatusResponse) -> str:
-    """A node's state, and whether it refuses writes."""
+def state_text(response: cluster_pb2.StatusResponse) -> str:
+    """Format a node's state, noting if it rejects writes for lack of space."""
     from kvapi.v1 import message_pb2
 
-    space = ", no space" if answer.out_of_space else ", full" if answer.store_full else ""
-    return enum_name(message_pb2.NodeState, answer.node.state) + space
+    space = ", no space" if response.out_of_space else ", full" if response.store_full else ""
+    return enum_name(message_pb2.NodeState, response.node.state) + space
 
 
-def used_text(answer: cluster_pb2.StatusResponse) -> str:
-    """Format the store's bytes in use and their limit. A node of the previous release reports neither."""
-    if not (answer.store_limit_bytes or answer.store_used_bytes):
+def used_text(response: cluster_pb2.StatusResponse) -> str:
+    """Format the store's used bytes and their limit, or return "" if the node reports neither."""
+    if not (response.store_limit_bytes or response.store_used_bytes):
         return ""
-    return f"{size_text(answer.store_used_bytes)} of {size_text(answer.store_limit_bytes)}"
+    return f"{size_text(response.store_used_bytes)} of {size_text(response.store_limit_bytes)}"
 
 
-def leads_text(answer: cluster_pb2.StatusResponse) -> str:
-    """How many of its shards a node leads: 3/8."""
+def leads_text(response: cluster_pb2.StatusResponse) -> str:
+    """Format the number of shards that a node leads and hosts, such as "3/8"."""
     from kvapi.v1 import kv_pb2
 
-    return f"{sum(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)}/{len(answer.shards)}"
+    return f"{sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)}/{len(response.shards)}"

@@ -1,4 +1,4 @@
-"""Makes SIGTERM and SIGHUP act like Ctrl-C, so that a command has one way to clean up after an interruption."""
+"""Makes SIGTERM and SIGHUP act like Ctrl-C, so that commands need only one cleanup path."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ _INTERRUPTED = 128 + signal.SIGINT
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Treat the first SIGTERM or SIGHUP as Ctrl-C. A signal that is ignored, as under `nohup`, stays ignored.
+    """Treat the first SIGTERM or SIGHUP as Ctrl-C. An ignored signal, as under `nohup`, stays ignored.
 
-    Further ones have no effect, because `timeout` and a closing terminal send two. The process exits after `CLEANUP_S_MAX`
-    seconds even if its cleanup has not finished.
+    Later signals have no effect, because `timeout` and a closing terminal send two. The process exits after
+    `CLEANUP_S_MAX` seconds even if its cleanup has not finished.
 
     Raises:
-        SystemExit: With 128 plus the signal's number, if the block ends with KeyboardInterrupt or with exit code 130.
+        SystemExit: With 128 plus the signal's number, if the block ends with KeyboardInterrupt or with exit
+            code 130.
     """
     received: list[int] = []
 
@@ -69,7 +70,8 @@ def _watch(wakeup: int, received: list[int]) -> None:
         deadline = time.monotonic() + CLEANUP_S_MAX
         while time.monotonic() < deadline:
             time.sleep(_REPEAT_INTERVAL_S)
-            # A buffered read does not run the handler of a signal that arrives between two of its system calls.
+            # A buffered read does not run the handler of a signal that arrives between two of its system
+            # calls, so send the signal again.
             if not received:
                 os.kill(os.getpid(), number)
         os._exit(128 + number)
@@ -77,7 +79,7 @@ def _watch(wakeup: int, received: list[int]) -> None:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Delay Ctrl-C, SIGTERM and SIGHUP until the end of a short block. Other threads must have blocked them, too."""
+    """Delay Ctrl-C, SIGTERM and SIGHUP until the end of a short block. Other threads must block them too."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, *TERMINATION_SIGNALS))
     try:
         yield

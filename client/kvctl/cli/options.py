@@ -1,7 +1,7 @@
-"""What all commands share: the common options, where the cluster is, and how failures end.
+"""The options that all commands share, and the `command` decorator that registers a command.
 
-`command` turns a function that takes a `Context` first into a typer command with the common options, so that they can stand
-after the command's name; the same options before it count too.
+The common options are accepted both before and after the command's name. The decorator also prints the
+command's results and turns its errors into exit codes.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ KEYS = "Keys"
 CLUSTER = "Cluster"
 SECURITY = "Security"
 PLAYGROUND = "Playground"
-"""Where a command stands in `kvctl --help`."""
+"""The titles of the panels in `kvctl --help`."""
 EPILOG = (
-    "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, 5 outcome unknown, "
-    "6 refused (overloaded, no space, conflict, not allowed), 7 internal error, 8 playground or demo failed, "
-    "9 standard output full or closed, 75 lock busy, 76 lock lost."
+    "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, "
+    "5 outcome unknown, "
+    "6 rejected (overloaded, no space, conflict, permission denied), 7 internal error, "
+    "8 playground or demo failed, 9 cannot write output, 75 lock busy, 76 lock lost."
 )
 
 app = typer.Typer(
@@ -58,14 +59,15 @@ EndpointsOption = Annotated[
         "--endpoints",
         "-e",
         metavar="HOST:PORT,...",
-        help="Nodes to talk to. Else KVCTL_ENDPOINTS, the playground last started, 127.0.0.1:7401.",
+        help="Nodes to connect to. Default: KVCTL_ENDPOINTS, then the playground started last, "
+        "then 127.0.0.1:7401.",
         rich_help_panel=OPTIONS,
     ),
 ]
 
 
 def _use_credentials(directory: Path | None) -> None:
-    """By the environment, where all channels look, also those of the processes that a command starts."""
+    """Export the directory to the environment, where all channels and child processes read it."""
     if directory is not None:
         os.environ["KVCLIENT_CREDENTIALS"] = str(directory.absolute())
 
@@ -76,20 +78,22 @@ CredentialsOption = Annotated[
         "--credentials",
         metavar="DIR",
         callback=_use_credentials,
-        help="With ca.crt, and a certificate or a token. Else KVCLIENT_CREDENTIALS.",
+        help="Directory with ca.crt and a certificate or token. Default: KVCLIENT_CREDENTIALS.",
         rich_help_panel=OPTIONS,
     ),
 ]
 DirOption = Annotated[
     Path | None,
-    typer.Option("--dir", "-d", metavar="DIR", help="The playground's directory.", rich_help_panel=OPTIONS),
+    typer.Option(
+        "--dir", "-d", metavar="DIR", help="Use the playground in this directory.", rich_help_panel=OPTIONS
+    ),
 ]
 OutputOption = Annotated[
     Output | None,
     typer.Option(
         "--output",
         "-o",
-        help="table (default), wide: all columns, nothing cut; or json.",
+        help="Output format: table (default), wide (all columns, not truncated) or json.",
         rich_help_panel=OPTIONS,
     ),
 ]
@@ -100,7 +104,7 @@ TimeoutOption = Annotated[
         "-t",
         min=0.001,
         metavar="SECONDS",
-        help="For the whole command (default: 5).",
+        help="Timeout for the whole command (default: 5).",
         rich_help_panel=OPTIONS,
     ),
 ]
@@ -111,11 +115,11 @@ OperationTimeout = Annotated[
         "-t",
         min=0.001,
         metavar="SECONDS",
-        help="For each operation (default: 5).",
+        help="Timeout for each operation (default: 5).",
         rich_help_panel=OPTIONS,
     ),
 ]
-"""Of commands that take as long as there is to do."""
+"""The --timeout option of commands whose total duration is unbounded."""
 HexOption = Annotated[
     bool, typer.Option("--hex", help="Keys and values are hexadecimal.", rich_help_panel=OPTIONS)
 ]
@@ -125,11 +129,11 @@ Base64Option = Annotated[
 
 
 Answers = Generator[Result, None, None]
-"""What a command returns that has one thing after the other to show."""
+"""The return type of a command that yields several results over time."""
 
 
 class Transport(StrEnum):
-    """--transport: what carries gRPC."""
+    """The gRPC implementation that --transport selects."""
 
     KVWIRE = "kvwire"
     GRPCIO = "grpcio"
@@ -137,7 +141,7 @@ class Transport(StrEnum):
 
 @dataclass
 class Context:
-    """One command's common options."""
+    """The common options of one command invocation."""
 
     endpoints_given: str | None = None
     directory: Path | None = None
@@ -147,17 +151,21 @@ class Context:
 
     @property
     def as_json(self) -> bool:
-        """Whether answers and errors are JSON."""
+        """True if results and errors are printed as JSON."""
         return self.output is Output.JSON
 
     @property
     def timeout_s(self) -> float:
-        """Seconds for the whole command."""
+        """The timeout of the command in seconds."""
         return self.timeout_given_s or TIMEOUT_S
 
     @property
     def endpoints(self) -> list[str]:
-        """Where the cluster is: --endpoints, --dir, KVCTL_ENDPOINTS, the playground last started, 127.0.0.1:7401."""
+        """The addresses to connect to.
+
+        The sources are, in order: --endpoints, --dir, KVCTL_ENDPOINTS, the playground started last, and
+        `DEFAULT_ENDPOINT`.
+        """
         if self.endpoints_given:
             return parse_endpoints(self.endpoints_given, "--endpoints")
         if self.playground is not None:
@@ -168,46 +176,50 @@ class Context:
 
     @property
     def playground(self) -> Path | None:
-        """The playground's directory, if the cluster is one: that of --dir, or the last one where no endpoints are named."""
+        """The directory of the selected playground, or None if the command does not target one."""
         if self.endpoints_given:
             return None
         return self.directory or (None if os.environ.get("KVCTL_ENDPOINTS") else last_playground())
 
     def admin(self) -> Admin:
-        """A conversation with the cluster's nodes, for a `with`."""
-        from kvctl.remote.admin import Admin  # gRPC is slow to import; --help does without
+        """Return an admin client for the cluster, to be used as a context manager."""
+        from kvctl.remote.admin import Admin  # gRPC is slow to import, and --help does not need it.
 
         return Admin(self.endpoints, self.timeout_s)
 
 
 def parse_endpoints(text: str, source: str) -> list[str]:
-    """ "host:port,host:port", also with kv:// in front. Raises a usage failure."""
+    """Parse "host:port,host:port" with an optional kv:// prefix. Errors name `source` as the origin."""
     from kvcommon.addresses import InvalidAddress, host_and_port, reject_password
 
     endpoints = [part.strip() for part in text.removeprefix("kv://").split(",") if part.strip()]
     try:
         reject_password(text)
         endpoints = [host_and_port(part) for part in endpoints]
-    except InvalidAddress as wrong:
-        raise usage(f"{source}: {wrong.why}", wrong.instead) from None
+    except InvalidAddress as error:
+        raise usage(f"{source}: {error.why}", error.instead) from None
     if not endpoints:
-        raise usage(f"{source} names no endpoint", "for example --endpoints 127.0.0.1:7401,127.0.0.1:7402")
+        raise usage(f"{source} contains no endpoint", "for example --endpoints 127.0.0.1:7401,127.0.0.1:7402")
     return endpoints
 
 
-def merge(before: Context | None, options: dict[str, Any]) -> Context:
-    """The options after the command's name, over those before it."""
+def merge(root: Context | None, options: dict[str, Any]) -> Context:
+    """Merge the options after the command's name over those before it."""
     if options.get("hex_") and options.get("base64_"):
         raise usage("--hex and --base64 cannot be combined")
-    call = before or Context()
+    merged = root or Context()
     encoding = (
-        Encoding.HEX if options.get("hex_") else Encoding.BASE64 if options.get("base64_") else call.encoding
+        Encoding.HEX
+        if options.get("hex_")
+        else Encoding.BASE64
+        if options.get("base64_")
+        else merged.encoding
     )
     return Context(
-        endpoints_given=options["endpoints"] or call.endpoints_given,
-        directory=options["directory"] or call.directory,
-        output=options.get("output") or call.output,
-        timeout_given_s=options["timeout"] or call.timeout_given_s,
+        endpoints_given=options["endpoints"] or merged.endpoints_given,
+        directory=options["directory"] or merged.directory,
+        output=options.get("output") or merged.output,
+        timeout_given_s=options["timeout"] or merged.timeout_given_s,
         encoding=encoding,
     )
 
@@ -230,10 +242,19 @@ def command(
     panel: str | None = None,
     timeout: Any = TimeoutOption,
 ) -> Callable[..., Any]:
-    """Register a function as a command. Its first parameter gets the `Context`, the others are typer's; common options are
-    added, except those that it has itself, with a meaning of its own; the answer that it returns, or each of several as it
-    comes, is printed; failures end the process with their exit code.
-    `timeout`: that option, where it is not for the whole command. Help does not list synonyms.
+    """Return a decorator that registers a function as a command.
+
+    The function's first parameter receives the `Context`, and typer parses the others. Its docstring is the
+    help text. The common options are added unless the function has a parameter of the same name. Each
+    `Result` that it returns or yields is printed, and an error exits with the matching code.
+
+    Args:
+        app: The group to add the command to.
+        name: The command's name.
+        *synonyms: Alternative names, which the help does not list.
+        takes_bytes: Whether to add --hex and --base64.
+        panel: The help panel that lists the command.
+        timeout: The annotation of --timeout, for commands in which it has a different scope.
     """
 
     def register(function: Callable[..., Result | Answers]) -> Callable[..., Result | Answers]:
@@ -258,15 +279,15 @@ def command(
 
         @functools.wraps(function)
         def run(**given: Any) -> None:
-            before: Context | None = given.pop("context").obj
+            root: Context | None = given.pop("context").obj
             options = {option: given.pop(option) for option in common}
-            call = before or Context()
+            merged = root or Context()
             try:
-                call = merge(before, options)
-                everything.set(call.output is Output.WIDE)
-                code = _show_all(function(call, **given), call.output)
+                merged = merge(root, options)
+                everything.set(merged.output is Output.WIDE)
+                code = _show_all(function(merged, **given), merged.output)
             except BaseException as error:
-                code = report(error, call.as_json or options.get("output") is Output.JSON)
+                code = report(error, merged.as_json or options.get("output") is Output.JSON)
             if code:
                 raise SystemExit(int(code))
 
@@ -280,32 +301,31 @@ def command(
         }
         del run.__wrapped__
         paragraphs = inspect.cleandoc(function.__doc__ or "").split("\n\n")
-        told = "\n\n".join(
-            " ".join(paragraph.split()) for paragraph in paragraphs
-        )  # the terminal has lines of its own
-        app.command(name, cls=Command, help=told, rich_help_panel=panel)(run)
+        # Remove the docstring's line breaks, so that the help wraps at the terminal's width.
+        help_text = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)
+        app.command(name, cls=Command, help=help_text, rich_help_panel=panel)(run)
         for synonym in synonyms:
-            app.command(synonym, cls=Command, help=told, hidden=True)(run)
+            app.command(synonym, cls=Command, help=help_text, hidden=True)(run)
         return function
 
     return register
 
 
-def _show_all(answers: Result | Answers, output: Output) -> ExitCode:
-    """Print what a command returns, as it comes. Returns the first exit code that is not 0."""
-    if isinstance(answers, Result):
-        show(answers, output)
-        return answers.exit_code
+def _show_all(results: Result | Answers, output: Output) -> ExitCode:
+    """Print a command's results as they arrive, and return the first non-zero exit code."""
+    if isinstance(results, Result):
+        show(results, output)
+        return results.exit_code
     code = ExitCode.OK
-    with closing(answers):
-        for answer in answers:
-            show(answer, output)
-            code = code or answer.exit_code
+    with closing(results):
+        for result in results:
+            show(result, output)
+            code = code or result.exit_code
     return code
 
 
 def report(error: BaseException, as_json: bool) -> ExitCode:
-    """Print what went wrong, and return the exit code. A wish to exit is raised again."""
+    """Print an error and return its exit code. Exceptions that request an exit are re-raised."""
     from kvctl.playground.files import PlaygroundError
 
     if isinstance(error, SystemExit | typer.Exit | typer.Abort):
@@ -316,11 +336,12 @@ def report(error: BaseException, as_json: bool) -> ExitCode:
     if isinstance(error, OSError) and error.filename == STANDARD_OUTPUT:
         discard_output()
         why = (error.strerror or str(error)).lower()
-        error = CliError(ExitCode.OUTPUT, "OUTPUT", f"the answer cannot be written to standard output: {why}")
+        error = CliError(ExitCode.OUTPUT, "OUTPUT", f"cannot write to standard output: {why}")
     if isinstance(error, PlaygroundError):
         code = ExitCode.USAGE if error.usage else ExitCode.PLAYGROUND
         error = CliError(code, code.name, error.message, error.hint, log_tail=error.log_tail)
-    if isinstance(error, OSError) and error.filename is not None:  # a file that the user named
+    # The error is about a file that the user named.
+    if isinstance(error, OSError) and error.filename is not None:
         message = f"{error.filename}: {(error.strerror or str(error)).lower()}"
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
         error = CliError(ExitCode.OUTPUT, "OUTPUT", message) if is_full else usage(message)
@@ -336,14 +357,14 @@ def report(error: BaseException, as_json: bool) -> ExitCode:
 
 
 class WriteConsistency(StrEnum):
-    """--consistency of writes."""
+    """The values of --consistency for writes."""
 
     STRONG = "strong"
     EVENTUAL = "eventual"
 
 
 class ReadConsistency(StrEnum):
-    """--consistency of reads."""
+    """The values of --consistency for reads."""
 
     STRONG = "strong"
     EVENTUAL = "eventual"
@@ -352,5 +373,5 @@ class ReadConsistency(StrEnum):
 
 
 LimitOption = Annotated[
-    int, typer.Option("--limit", "-n", min=1, max=10_000, help="Show at most this many, the latest first.")
+    int, typer.Option("--limit", "-n", min=1, max=10_000, help="Maximum number of entries to show.")
 ]

@@ -1,8 +1,9 @@
-"""What commands print: text, tables, JSON.
+"""Prints the results of commands as text, tables or JSON.
 
-A command returns what it has to show (`Result`): values for programs, tables and lines for people. This module prints it, and
-nothing else does. Owns the forms of bytes (text, hex, base64) too; how a table looks is `kvctl.cli.table`'s. Invariant: what comes
-from the store reaches a terminal, or a table, only with its control characters escaped.
+A command returns a `Result`, which holds both the JSON data and the human-readable parts. This module also
+defines the encodings of keys and values. `kvctl.cli.table` lays out tables.
+
+Invariant: data from the store reaches a terminal or a table only with its control characters escaped.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from kvctl.cli.stdio import as_shown, clear, has_colours, painted, wrapped
 from kvctl.cli.table import ELLIPSIS, HEADER, Table, layout
 
 LINE_PART_WIDTH_MAX = 60
-"""Of a key or a value within a line of text on a terminal, in characters."""
+"""The maximum width in characters of a key or value inside a line of terminal output."""
 
 everything: ContextVar[bool] = ContextVar("everything", default=False)
-"""-o wide: tables are shown whole, with all their columns."""
+"""True with `-o wide`, which shows all columns and truncates nothing."""
 
 
 class Output(StrEnum):
-    """-o"""
+    """The values of --output."""
 
     TABLE = "table"
     WIDE = "wide"
@@ -40,14 +41,14 @@ class Output(StrEnum):
 
 
 class Encoding(Enum):
-    """The form of keys and values, in arguments and in answers."""
+    """The encoding of keys and values in arguments and output."""
 
     TEXT = ""
     HEX = "hex"
     BASE64 = "base64"
 
     def decode(self, text: str, what: str) -> bytes:
-        """Bytes from an argument. Raises a usage failure that names `what`."""
+        """Decode an argument. Raise a usage error that names `what` if the argument is malformed."""
         try:
             if self is Encoding.HEX:
                 return bytes.fromhex(text)
@@ -59,11 +60,11 @@ class Encoding(Enum):
                 if self is Encoding.HEX
                 else "groups of four of A-Z, a-z, 0-9, + and /, padded with ="
             )
-            raise usage(f"{what} is not {self.value}: {text!r}; expected {form}") from None
-        return text.encode("utf-8", "surrogateescape")  # arguments that are not UTF-8 arrive that way
+            raise usage(f"{what} is not valid {self.value}: {text!r}; expected {form}") from None
+        return text.encode("utf-8", "surrogateescape")  # This restores arguments that are not valid UTF-8.
 
     def encode(self, data: bytes) -> str:
-        """Bytes for a person, on one line: control characters and undecodable bytes of a text are shown as \\xNN."""
+        """Encode bytes for display on one line, escaping control characters and invalid UTF-8."""
         if self is Encoding.HEX:
             return data.hex()
         if self is Encoding.BASE64:
@@ -71,17 +72,19 @@ class Encoding(Enum):
         return printable(data.decode("utf-8", "backslashreplace"))
 
     def shorten(self, data: bytes) -> str:
-        """Bytes for a line of text: on a terminal, what is long is cut, and its size told."""
+        """Encode bytes for display. On a terminal, truncate long data and append its size."""
         if everything.get() or not sys.stdout.isatty():
             return self.encode(data)
-        text = self.encode(data[: 4 * (LINE_PART_WIDTH_MAX + 1)])  # a character has at most four bytes
+        text = self.encode(data[: 4 * (LINE_PART_WIDTH_MAX + 1)])  # A character has at most four bytes.
         if len(text) <= LINE_PART_WIDTH_MAX:
             return text
         return f"{text[: LINE_PART_WIDTH_MAX - 12]}{ELLIPSIS} {size_text(len(data))}"
 
     def alone(self, data: bytes) -> bytes | Renderable:
-        """A value with nothing beside it. A program gets the exact bytes and a newline; on a terminal, control characters
-        other than newline and tab are escaped.
+        """Format a value that is printed on its own.
+
+        A pipe or file receives the exact bytes and a newline. On a terminal, control characters other than
+        newline and tab are escaped.
         """
         if self is not Encoding.TEXT:
             return as_it_is(self.encode(data))
@@ -90,8 +93,9 @@ class Encoding(Enum):
         return as_it_is(printable(data.decode("utf-8", "backslashreplace"), keep="\n\t"))
 
     def json_field(self, name: str, data: bytes) -> dict[str, str]:
-        """Bytes for a program, never ambiguous: {name: text}, {name_hex: ...} or {name_base64: ...}; what is not text
-        comes as base64.
+        """Return a JSON field whose name identifies the encoding: `name`, `name_hex` or `name_base64`.
+
+        In text mode, bytes that are not valid UTF-8 fall back to base64.
         """
         if self is Encoding.TEXT:
             try:
@@ -103,52 +107,53 @@ class Encoding(Enum):
 
 @dataclass(frozen=True)
 class Notice:
-    """Something for a person, on standard error: out of the way of programs that read the output."""
+    """A message that is printed to standard error, so that it does not mix with the command's output."""
 
     text: str
     aside: bool = False
-    """Dimmed, and only on a terminal."""
+    """If True, the message is dimmed, and is printed only on a terminal."""
 
 
 @dataclass(frozen=True)
 class Renderable:
-    """A text with its own lines and colours, made for a width in characters."""
+    """Preformatted text, produced by a function that takes the available width in characters."""
 
     draw: Callable[[int], str]
     width: int = 80
-    """Where there is no terminal."""
+    """The width to use when there is no terminal."""
 
 
 def as_it_is(text: str) -> Renderable:
-    """A text whose lines stay as they are, however wide the terminal is."""
+    """Return a `Renderable` that prints `text` without wrapping it."""
     return Renderable(lambda width: text)
 
 
 Part = Table | str | bytes | Renderable | Notice
-"""What people see: a table; sentences; bytes as they are; a drawing; a note."""
+"""One piece of human-readable output. Strings are wrapped, and bytes are written unchanged."""
 
 
 @dataclass(frozen=True)
 class Result:
-    """What a command has to show."""
+    """The output and exit code of a command."""
 
     data: Any = None
-    """For programs: JSON. None: they get what people get."""
+    """The value to print with `-o json`. If it is None, `parts` is printed instead."""
     parts: Sequence[Part] = ()
-    """For people, one below the other."""
+    """The human-readable output, printed in order."""
     exit_code: ExitCode = ExitCode.OK
     refreshes: bool = False
-    """It takes the place of the answer before: a line of JSON, or the whole screen."""
+    """If True, the result replaces the previous one: the screen is cleared, or JSON is printed on one line.
+    """
 
 
-def show(answer: Result, output: Output) -> None:
-    """Print an answer in the form that was asked for."""
-    if answer.data is not None and output is Output.JSON:
-        print(json.dumps(answer.data, indent=None if answer.refreshes else 2))
+def show(result: Result, output: Output) -> None:
+    """Print a result in the requested format."""
+    if result.data is not None and output is Output.JSON:
+        print(json.dumps(result.data, indent=None if result.refreshes else 2))
     else:
-        if answer.refreshes:
+        if result.refreshes:
             clear()
-        for part in answer.parts:
+        for part in result.parts:
             _print(part)
     sys.stdout.flush()
 
@@ -170,13 +175,13 @@ def _print(part: Part) -> None:
 
 
 def note(text: str) -> None:
-    """Tell a person something at once, whatever becomes of the command, and in whatever form its answer is."""
+    """Print a message to standard error immediately, regardless of the output format."""
     print(wrapped(printable(text, keep="\n"), sys.stderr), file=sys.stderr)
 
 
 @contextmanager
 def spinner(text: str, quiet: bool) -> Iterator[Callable[[str], None]]:
-    """Something that turns while one waits, on a terminal. What it yields takes another text, as the work goes on."""
+    """Show a spinner on a terminal while the block runs. Yield a function that updates its text."""
     if quiet or not sys.stderr.isatty():
         yield lambda _: None
         return
@@ -188,19 +193,19 @@ def spinner(text: str, quiet: bool) -> Iterator[Callable[[str], None]]:
 
 
 def _print_table(table: Table) -> None:
-    """On a terminal no wider than that, unless everything is asked for; elsewhere whole."""
+    """Print a table. On a terminal, fit it to the width unless `-o wide` was given."""
     width = shutil.get_terminal_size().columns if sys.stdout.isatty() else None
     paint = _paint if has_colours(sys.stdout) else lambda text, _: text
-    lines, was_cut = layout(table, width, everything=everything.get(), paint=paint, clean=_as_seen)
+    lines, was_truncated = layout(table, width, everything=everything.get(), paint=paint, clean=_sanitize)
     print("\n".join(lines))
-    if was_cut:
+    if was_truncated:
         print(
-            painted(f"{ELLIPSIS} is where something was cut to fit; whole: -o wide", "dim", sys.stderr),
+            painted(f"{ELLIPSIS} marks truncated text; use -o wide to see all of it", "dim", sys.stderr),
             file=sys.stderr,
         )
 
 
-def _as_seen(text: str) -> str:
+def _sanitize(text: str) -> str:
     return as_shown(printable(text), sys.stdout)
 
 
@@ -218,4 +223,4 @@ _STYLES = {
     ),
     "stopped": "dim",
 }
-"""Colours of words that a person looks for."""
+"""The styles of the words that are highlighted in tables."""

@@ -1,4 +1,4 @@
-"""--watch: the same answer again and again, in place on a terminal."""
+"""Implements --watch, which repeats a command and refreshes its output in place."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ INTERVAL_S = 2.0
 
 EveryOption = Annotated[
     float | None,
-    typer.Option("--every", min=0.1, metavar="SECONDS", help="The interval of --watch (default: 2)."),
+    typer.Option("--every", min=0.1, metavar="SECONDS", help="Refresh interval of --watch (default: 2)."),
 ]
 
 
-def watched(look: Callable[[], Result], every_s: float | None) -> Answers:
-    """What `look` returns, until somebody ends it. A cluster that does not answer is something to see, too."""
+def watched(fetch: Callable[[], Result], every_s: float | None) -> Answers:
+    """Yield the result of `fetch` periodically until interrupted.
+
+    An unavailable cluster is shown as a result, and does not end the loop.
+    """
     while True:
         try:
-            answer = look()
+            result = fetch()
         except CliError as failure:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
-            answer = Result({"error": failure.message}, [failure.message])
-        yield replace(answer, refreshes=True)
+            result = Result({"error": failure.message}, [failure.message])
+        yield replace(result, refreshes=True)
         time.sleep(every_s or INTERVAL_S)

@@ -1,7 +1,7 @@
-"""The standard streams, as odd as they may be: without our characters, without colours, full, closed.
+"""Sets up the standard streams to cope with limited encodings, missing colours, and full or closed files.
 
-Owns what a program's surroundings make of its output. `prepare` is called once, before anything is printed; from then on all
-code prints what it has to say, whatever the locale, and a failure to write names standard output.
+`prepare` is called once, before anything is printed. After that, any text can be printed in any locale, and a
+failed write raises an error that names standard output.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any, BinaryIO, TextIO
 
 STANDARD_INPUT = "standard input"
 STANDARD_OUTPUT = "standard output"
-"""File names in errors of reading and writing there."""
+"""The file names that errors on the standard streams report."""
 WIDTH_MIN = 40
-"""Of a terminal, in characters: on a narrower one, lines are broken by the terminal."""
+"""The minimum width in characters to wrap at. A narrower terminal breaks the lines itself."""
 INPUT_FD = 0
 OUTPUT_FD = 1
 ERROR_FD = 2
@@ -34,18 +34,18 @@ _STYLES: Mapping[str, str] = {
     "cyan": "36",
     "red": "1;31",
 }
-_LIKE = {
+_ASCII_SUBSTITUTES = {
     **dict(zip("…→–±µ·Δ∥", "~>-~u.d|", strict=True)),
     **dict(zip("━┿░▒", "-+.:", strict=True)),
     **dict(zip("▁▂▃▄▅▆▇█", "_..-=+*#", strict=True)),
     **dict(zip("▉▊▋▌▍▎▏", "#######", strict=True)),
     **dict(zip("✓✗", "+x", strict=True)),
 }
-"""Our own signs in ASCII, each as wide as it was, so that columns stay columns."""
+"""ASCII substitutes for the symbols that kvctl prints. They have the same width, so columns stay aligned."""
 
 
 def _replace(error: UnicodeError) -> tuple[str, int]:
-    """What the stream's encoding cannot say: a sign of ours as one that is like it, anything else as an escape."""
+    """Handle an encoding error: replace kvctl's symbols with ASCII, and escape all other characters."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     return "".join(map(_replacement, error.object[error.start : error.end])), error.end
@@ -53,9 +53,9 @@ def _replace(error: UnicodeError) -> tuple[str, int]:
 
 def _replacement(character: str) -> str:
     number = ord(character)
-    if character in _LIKE:
-        return _LIKE[character]
-    if 0xDC80 <= number <= 0xDCFF:  # a byte of an argument that is not UTF-8
+    if character in _ASCII_SUBSTITUTES:
+        return _ASCII_SUBSTITUTES[character]
+    if 0xDC80 <= number <= 0xDCFF:  # This is a surrogate-escaped byte of an argument that is not valid UTF-8.
         return f"\\x{number - 0xDC00:02x}"
     return f"\\u{number:04x}" if number < 0x10000 else f"\\U{number:08x}"
 
@@ -64,7 +64,7 @@ codecs.register_error("kvctl", _replace)
 
 
 class _StandardOutput(io.FileIO):
-    """Standard output's bytes. An error of writing says where it was; a reader that has gone ends the program quietly."""
+    """Raw standard output. Write errors name the stream, and a broken pipe exits quietly."""
 
     def write(self, data: Any) -> int:
         try:
@@ -78,7 +78,10 @@ class _StandardOutput(io.FileIO):
 
 
 class _StandardError(io.FileIO):
-    """Standard error's bytes. Where they cannot be written there is nobody to tell, and the exit code says what matters."""
+    """Raw standard error.
+
+    Write errors cannot be reported and must not change the exit code, so they are ignored.
+    """
 
     def write(self, data: Any) -> int:
         try:
@@ -88,34 +91,36 @@ class _StandardError(io.FileIO):
 
 
 def prepare() -> None:
-    """Make the standard streams fit for whatever is printed. Where one was closed, its number is taken, so that no connection
-    gets it; to read or write there is the error that it is for a closed file.
+    """Replace standard output and standard error with streams that accept any text.
+
+    A closed standard descriptor is reserved, so that no socket reuses its number. Reading a closed input or
+    writing a closed output still fails with EBADF.
     """
     for fd, mode in ((INPUT_FD, os.O_WRONLY), (OUTPUT_FD, os.O_RDONLY), (ERROR_FD, os.O_WRONLY)):
         try:
             os.fstat(fd)
         except OSError:
-            os.open(os.devnull, mode)  # the lowest free number is this one
+            os.open(os.devnull, mode)  # The lowest free descriptor is `fd`.
     output = _StandardOutput(OUTPUT_FD, "wb", closefd=False)
     sys.stdout = _text(output, sys.stdout, line_buffering=output.isatty())
     sys.stderr = _text(_StandardError(ERROR_FD, "wb", closefd=False), sys.stderr, line_buffering=True)
 
 
-def _text(raw: io.FileIO, before: TextIO | None, *, line_buffering: bool) -> io.TextIOWrapper:
-    """A stream for text, in the encoding that the interpreter has found for it."""
-    encoding = "utf-8" if before is None else before.encoding
+def _text(raw: io.FileIO, original: TextIO | None, *, line_buffering: bool) -> io.TextIOWrapper:
+    """Wrap `raw` in a text stream with the encoding of the stream that it replaces."""
+    encoding = "utf-8" if original is None else original.encoding
     return io.TextIOWrapper(io.BufferedWriter(raw), encoding, "kvctl", line_buffering=line_buffering)
 
 
 def standard_input() -> BinaryIO:
-    """Its bytes. Raises OSError where it is closed."""
+    """Return binary standard input. Raise OSError if it is closed."""
     if sys.stdin is None:
         raise OSError(errno.EBADF, os.strerror(errno.EBADF), STANDARD_INPUT)
     return sys.stdin.buffer
 
 
 def read_input() -> bytes:
-    """Standard input, to its end. Raises OSError, which names it."""
+    """Read all of standard input. An OSError names the stream."""
     try:
         return standard_input().read()
     except OSError as error:
@@ -124,21 +129,21 @@ def read_input() -> bytes:
 
 
 def discard_output() -> None:
-    """What is still to be written, also by the interpreter at its end, goes nowhere."""
+    """Redirect standard output to the null device, including what the interpreter flushes at exit."""
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, OUTPUT_FD)
     os.close(null)
 
 
 def as_shown(text: str, stream: TextIO) -> str:
-    """A text as the stream's encoding will have it, so that its width can be known."""
+    """Return `text` as the stream will encode it, so that its width can be measured."""
     if text.isascii() or not stream.encoding or stream.errors != "kvctl":
         return text
     return text.encode(stream.encoding, "kvctl").decode(stream.encoding)
 
 
 def has_colours(stream: TextIO) -> bool:
-    """Whether a person sees it, on a terminal that has colours, and wants them (no-color.org)."""
+    """Return True if the stream is a colour terminal and NO_COLOR is not set (no-color.org)."""
     return (
         stream.isatty()
         and not os.environ.get("NO_COLOR")
@@ -147,7 +152,7 @@ def has_colours(stream: TextIO) -> bool:
 
 
 def wrapped(text: str, stream: TextIO) -> str:
-    """Sentences with lines that a terminal does not break within words; as they are where no person looks."""
+    """Wrap `text` at word boundaries if the stream is a terminal."""
     if not stream.isatty():
         return text
     width = max(WIDTH_MIN, shutil.get_terminal_size().columns)
@@ -158,11 +163,11 @@ def wrapped(text: str, stream: TextIO) -> str:
 
 
 def painted(text: str, style: str, stream: TextIO) -> str:
-    """A text in a style, where there are colours: one of `_STYLES`."""
+    """Apply a style from `_STYLES` to `text` if the stream supports colours."""
     return f"\x1b[{_STYLES[style]}m{text}\x1b[0m" if style and text and has_colours(stream) else text
 
 
 def clear() -> None:
-    """An empty screen, where there is one."""
+    """Clear the screen if standard output is a capable terminal."""
     if sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
-        print("\x1b[H\x1b[2J", end="")  # to the top, and nothing below
+        print("\x1b[H\x1b[2J", end="")  # Move the cursor home and erase the display.

@@ -1,8 +1,7 @@
-"""The one look of all tables, and how they fit a terminal.
+"""Lays out tables and fits them to the terminal's width.
 
-Owns the layout, as a function of headers, rows and a width. No word is broken where a terminal is narrow: keys and values are
-cut with an ellipsis, prose goes on below itself, and columns that have no room go on below the table. What goes to a pipe or a
-file is never cut.
+On a narrow terminal, keys and values are truncated with an ellipsis, text wraps at word boundaries, and
+columns that still do not fit continue in a block below. Output to a pipe or file is never truncated.
 """
 
 from __future__ import annotations
@@ -20,50 +19,50 @@ from kvctl.cli.stdio import WIDTH_MIN
 
 GAP = "  "
 ELLIPSIS = "…"
-CUT_WIDTH_MIN = 16
-"""A column is not cut to less."""
+TRUNCATED_WIDTH_MIN = 16
+"""The minimum width of a truncated column."""
 PROSE_WIDTH_MIN = 24
-"""What is shorter stays on its line."""
+"""The minimum width of a wrapped column."""
 PADDED_WIDTH_MAX = 60
-"""A longer cell pushes its neighbours aside: one value of a megabyte must not make every row as long."""
+"""The maximum width that cells are padded to, so that one huge value does not widen every row."""
 
 Paint = Callable[[str, str], str]
-"""Gives a text the colours of a word, or of `HEADER`."""
+"""A function that styles a text, given the full cell or `HEADER` as the key of the style."""
 HEADER = "\0header"
 
 
 @dataclass(frozen=True)
 class Table:
-    """Rows under headers. The other fields name columns by their headers, separated by spaces."""
+    """Headers and rows to print. The layout fields list column headers, separated by spaces."""
 
     headers: Sequence[str]
     rows: Sequence[Sequence[object]]
     title: str = ""
     right: str = ""
-    """Numbers: aligned right."""
+    """The right-aligned columns, usually numbers."""
     wide: str = ""
-    """Shown by `-o wide` only."""
+    """The columns that only `-o wide` shows."""
     data: str = ""
-    """Keys, values and the like, of any length: the first to be cut."""
+    """The columns with data of any length, such as keys and values. They are truncated first."""
     names: str = ""
-    """Headed by a name, of a node for example, which is shown as it is."""
+    """The columns whose header is a name, such as a node's, and is not converted to uppercase."""
 
     def columns(self, *, everything: bool, clean: Callable[[str], str]) -> list[Column]:
-        """The columns to show; `clean` makes of a text what will be seen."""
+        """Return the columns to show. `clean` converts each text to its displayed form."""
         return [
             Column(
                 clean(header if _has(self.names, header) else header.upper()),
-                [clean(str(row[at])) for row in self.rows],
+                [clean(str(row[index])) for row in self.rows],
                 is_right=_has(self.right, header),
                 is_data=_has(self.data, header),
             )
-            for at, header in enumerate(self.headers)
+            for index, header in enumerate(self.headers)
             if everything or not _has(self.wide, header)
         ]
 
 
 class Column:
-    """One column, as wide as its widest cell until somebody says otherwise."""
+    """A column of a table. It is as wide as its widest cell until `fit` narrows it."""
 
     def __init__(self, head: str, cells: list[str], *, is_right: bool, is_data: bool) -> None:
         self.head = head
@@ -73,17 +72,17 @@ class Column:
         self.width = max(map(cell_len, (head, *cells)))
         self.was_cut = False
 
-    def width_min(self, *, cut: bool) -> int:
-        """How narrow it can be: with data cut, and other words only if `cut`."""
+    def width_min(self, *, truncate: bool) -> int:
+        """Return the minimum width. Text other than data is truncated only if `truncate` is set."""
         if self.is_right:
             return self.width
-        if self.is_data or cut:
-            return min(self.width, max(cell_len(self.head), CUT_WIDTH_MIN))
+        if self.is_data or truncate:
+            return min(self.width, max(cell_len(self.head), TRUNCATED_WIDTH_MIN))
         words = [cell_len(word) for cell in self.cells for word in cell.split()]
         return min(self.width, max([cell_len(self.head), PROSE_WIDTH_MIN, *words]))
 
     def lines_of(self, cell: str) -> list[str]:
-        """A cell in the column's width: prose on several lines, data cut."""
+        """Return the lines of a cell at the column's width. Text is wrapped, and data is truncated."""
         if cell_len(cell) <= self.width:
             return [cell]
         lines = (
@@ -91,41 +90,43 @@ class Column:
             if self.is_data
             else textwrap.wrap(cell, self.width, break_long_words=False, break_on_hyphens=False)
         )
-        return [line if cell_len(line) <= self.width else self._cut(line) for line in lines]
+        return [line if cell_len(line) <= self.width else self._truncate(line) for line in lines]
 
-    def _cut(self, line: str) -> str:
-        """In the middle: names often differ at their ends."""
+    def _truncate(self, line: str) -> str:
+        """Truncate a line in the middle, because names often differ only at the end."""
         self.was_cut = True
         end = (self.width - 1) // 2
         return set_cell_size(line, self.width - 1 - end) + ELLIPSIS + set_cell_size(line[::-1], end)[::-1]
 
     def pad(self, text: str, painted: str) -> str:
-        """A text, which colours may have made longer, with blanks up to the column's width."""
+        """Pad `painted` to the column's width, measuring the unstyled `text`."""
         blanks = " " * (self.width - cell_len(text))
         return blanks + painted if self.is_right else painted + blanks
 
 
 def fit(columns: Sequence[Column], width: int) -> None:
-    """Make columns narrower until a row has `width` characters, if that can be. The last data give way first, so that values do
-    before their keys; then prose; then everything that is not a number.
+    """Narrow the columns until a row fits into `width` characters, if possible.
+
+    Data columns shrink first, from right to left, so that values are truncated before keys. Then text is
+    wrapped, and finally everything except numbers is truncated.
     """
     room = width - len(GAP) * (len(columns) - 1)
     data = [([column], False) for column in reversed(columns) if column.is_data]
-    for givers, cut in (*data, (columns, False), (columns, True)):
-        floors = {column: column.width_min(cut=cut) for column in givers}
+    for candidates, truncate in (*data, (columns, False), (columns, True)):
+        floors = {column: column.width_min(truncate=truncate) for column in candidates}
         while (excess := sum(column.width for column in columns) - room) > 0:
-            widest = max(givers, key=lambda column: column.width if column.width > floors[column] else 0)
+            widest = max(candidates, key=lambda column: column.width if column.width > floors[column] else 0)
             if widest.width <= floors[widest]:
                 break
-            widest.width = max(floors[widest], widest.width - max(1, excess // len(givers)))
+            widest.width = max(floors[widest], widest.width - max(1, excess // len(candidates)))
 
 
 def blocks(columns: Sequence[Column], width: int) -> Iterator[list[Column]]:
-    """The columns that have room beside each other. The first one, which says whose row it is, begins each block."""
+    """Split the columns into blocks that fit `width`. Each block repeats the first column."""
     first, *others = columns
     block = [first]
     for column in others:
-        if len(block) > 1 and sum(len(GAP) + one.width for one in (*block, column)) - len(GAP) > width:
+        if len(block) > 1 and sum(len(GAP) + member.width for member in (*block, column)) - len(GAP) > width:
             yield block
             block = [first]
         block.append(column)
@@ -133,11 +134,11 @@ def blocks(columns: Sequence[Column], width: int) -> Iterator[list[Column]]:
 
 
 class Layout(NamedTuple):
-    """A table as text."""
+    """A rendered table."""
 
     lines: list[str]
     was_cut: bool
-    """Whether something is missing for want of width."""
+    """True if any cell was truncated."""
 
 
 def layout(
@@ -148,8 +149,10 @@ def layout(
     paint: Paint = lambda text, _: text,
     clean: Callable[[str], str] = printable,
 ) -> Layout:
-    """A table for a terminal of `width` characters. None, or `everything`: whole, however long its lines are. `clean` makes
-    of a text what will be seen of it.
+    """Render a table for a terminal that is `width` characters wide.
+
+    Nothing is wrapped or truncated if `width` is None or `everything` is set. `clean` converts each text to
+    its displayed form.
     """
     columns = table.columns(everything=everything, clean=clean)
     title = [clean(table.title)] if table.title else []
@@ -165,8 +168,8 @@ def layout(
             for line in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
         ]
         fit(columns, width)
-        below_each_other = [_lines(block, paint, is_whole=False) for block in blocks(columns, width)]
-        lines = [line for block in below_each_other for line in ("", *block)][1:]
+        rendered_blocks = [_lines(block, paint, is_whole=False) for block in blocks(columns, width)]
+        lines = [line for block in rendered_blocks for line in ("", *block)][1:]
     return Layout([*title, *lines], any(column.was_cut for column in columns))
 
 
@@ -185,5 +188,5 @@ def _lines(columns: Sequence[Column], paint: Paint, *, is_whole: bool) -> list[s
 
 
 def _has(columns: str, header: str) -> bool:
-    """Whether a list of columns has this one; headers may be of several words."""
+    """Return True if the space-separated list `columns` contains `header`, which may have several words."""
     return f" {header} " in f" {columns} "

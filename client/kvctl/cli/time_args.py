@@ -1,7 +1,4 @@
-"""Moments as people give them on the command line: so long ago, or a time.
-
-Owns that a time without a zone is UTC, as all times that kvctl shows.
-"""
+"""Parses time arguments, which are either relative ("15m") or ISO 8601 timestamps."""
 
 from __future__ import annotations
 
@@ -15,12 +12,15 @@ _SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
 
 def moment_ms(option: str, text: str, now_s: float) -> int:
-    """ "15m", "2h", "7d" before now, or a time in ISO 8601 (UTC, if it names no zone): Unix milliseconds."""
+    """Return Unix milliseconds for a duration before `now_s`, such as "15m", or for an ISO 8601 time.
+
+    A time without a zone is UTC, like all times that kvctl prints.
+    """
     if match := _AGO.fullmatch(text.strip()):
         return int((now_s - float(match[1]) * _SECONDS[match[2]]) * 1000)
     try:
         moment = datetime.fromisoformat(text.strip())
     except ValueError:
         hint = f"for example {option} 15m, {option} 2h, {option} 2026-03-01T12:00:00Z"
-        raise usage(f"{option} {text}: neither a span of time nor a time", hint) from None
+        raise usage(f"{option} {text}: expected a duration or an ISO 8601 time", hint) from None
     return int((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)

@@ -1,1 +1,1 @@
-"""What people type: a file a group. A command asks, computes, and returns what it has to show; `kvctl.cli.options` prints it."""
+"""The kvctl commands, one module per group. Each command returns a `Result` for `kvctl.cli` to print."""

@@ -1,4 +1,4 @@
-"""`kvctl backup FILE` and `kvctl backup verify FILE`."""
+"""The `kvctl backup FILE` and `kvctl backup verify FILE` commands."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from kvctl.cli.progress import Progress, pace
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 
-SYNCED_BYTES = 512 * 1024
-"""At a time: the log of a node on the same disk would wait behind all of the file."""
+SYNC_INTERVAL_BYTES = 512 * 1024
+"""The bytes to write between syncs. One large sync would stall the WAL of a node on the same disk."""
 CLOCK_TOLERANCE_S = 60
 StepTimeout = Annotated[
     float | None,
@@ -29,7 +29,7 @@ StepTimeout = Annotated[
         "-t",
         min=0.001,
         metavar="SECONDS",
-        help="For each step (default: 30).",
+        help="Timeout for each step (default: 30).",
         rich_help_panel=OPTIONS,
     ),
 ]
@@ -37,123 +37,148 @@ StepTimeout = Annotated[
 
 @command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
 def backup(
-    call: Context,
-    words: Annotated[
-        list[str], typer.Argument(metavar="[verify] FILE", help="- is standard output, or input.")
+    context: Context,
+    arguments: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="[verify] FILE", help="Backup file; - is standard output, or standard input for verify."
+        ),
     ],
     rate: Annotated[
-        float, typer.Option("--rate", min=0.01, metavar="MIB", help="At most so many MiB a second.")
+        float,
+        typer.Option("--rate", min=0.01, metavar="MIB", help="Maximum transfer rate in MiB per second."),
     ] = 16,
-    hold_ms: Annotated[
-        int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")
+    pause_ms: Annotated[
+        int,
+        typer.Option(
+            "--pause-ms",
+            min=1,
+            max=300,
+            help="Maximum time in milliseconds to pause commits for the snapshot.",
+        ),
     ] = 50,
     max_age: Annotated[
         float | None,
-        typer.Option("--max-age", min=0, metavar="HOURS", help="With verify: exit code 1 if it is older."),
+        typer.Option(
+            "--max-age",
+            min=0,
+            metavar="HOURS",
+            help="With verify, exit with code 1 if the backup is older than this.",
+        ),
     ] = None,
 ) -> Result:
-    """Write all keys, users and roles of one moment into a file, while the cluster runs. kvnode restore brings it back.
+    """Save a consistent snapshot of all keys, users and roles, or verify a backup file.
 
-    FILE appears when all of it is on the disk. With verify: read all of it, and say what is in it; exit code 7 if it is
-    damaged.
+    The cluster keeps serving during a backup. FILE appears only when it is complete. Use kvnode restore to
+    restore it.
+
+    kvctl backup verify FILE reads the whole file and summarizes its contents. It exits with code 7 if the
+    file is corrupt.
     """
-    if words[0] == "verify" and len(words) == 2:
-        return _verify(call, words[1], max_age)
-    if len(words) > 1 or words[0] == "verify" or max_age is not None:
-        raise usage("it is kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
-    return _save(call, output_name(words[0]), rate, hold_ms)
+    if arguments[0] == "verify" and len(arguments) == 2:
+        return _verify(context, arguments[1], max_age)
+    if len(arguments) > 1 or arguments[0] == "verify" or max_age is not None:
+        raise usage("expected kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
+    return _save(context, output_name(arguments[0]), rate, pause_ms)
 
 
-def _save(call: Context, file: str, rate: float, hold_ms: int) -> Result:
+def _save(context: Context, file: str, rate: float, pause_ms: int) -> Result:
     from kvcommon.backup_format import encoded
     from kvctl.remote.backup_stream import BackupStream
 
     if file == "-" and sys.stdout.isatty():
-        raise usage("a backup is not for a terminal", "name a FILE, or give a pipe")
+        raise usage("cannot write a backup to a terminal", "pass a FILE, or redirect the output")
     size = 0
     with (
         writing(file, 0o600) as target,
-        BackupStream(call, b"", rate * 1024 * 1024, hold_ms) as cut,
-        pace("Saving", "key", call.as_json) as done,
+        BackupStream(context, b"", rate * 1024 * 1024, pause_ms) as stream,
+        pace("Saving", "key", context.as_json) as progress,
     ):
-        cut.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
-        for part in encoded(cut.begun.header, _counted(cut, done)):
+        stream.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
+        for part in encoded(stream.begun.header, _counted(stream, progress)):
             target.write(part)
             size += len(part)
-            if size % SYNCED_BYTES < len(part):
+            if size % SYNC_INTERVAL_BYTES < len(part):
                 sync(target)
-    header = cut.begun.header
-    held_ms = cut.begun.held_us / 1000
-    lines = [f"saved  {done}; {size_text(size)}; writes waited {held_ms:.1f} ms", *_described(header)]
+    header = stream.begun.header
+    paused_ms = stream.begun.held_us / 1000
+    lines = [
+        f"saved  {progress}; {size_text(size)}; commits paused for {paused_ms:.1f} ms",
+        *_describe(header),
+    ]
     if file == "-":
         return Result(parts=[Notice(line) for line in lines])
-    return Result({**_facts(file, header, done.number, size), "held_ms": held_ms}, lines)
+    return Result({**_summary_json(file, header, progress.number, size), "paused_ms": paused_ms}, lines)
 
 
-def _verify(call: Context, file: str, max_age: float | None) -> Result:
+def _verify(context: Context, file: str, max_age: float | None) -> Result:
     from kvcommon.backup_format import BackupFile, InvalidBackup
 
     try:
-        with reading(file) as source, pace("Reading", "key", call.as_json) as done:
+        with reading(file) as source, pace("Reading", "key", context.as_json) as progress:
             found = BackupFile(source)
-            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, done))
-    except InvalidBackup as bad:
+            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, progress))
+    except InvalidBackup as error:
         name = "the input" if file == "-" else file
         raise CliError(
-            ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one"
+            ExitCode.INTERNAL, "CORRUPT", f"{name} {error}", "this backup cannot be restored; take a new one"
         ) from None
     age_s = time.time() - found.header.taken_ms / 1000
     if max_age is not None and age_s < -CLOCK_TOLERANCE_S:
-        ahead = f"{file} is whole, but its age is unknown: its date is {duration_text(-age_s)} ahead of this host's clock"
+        ahead = (
+            f"{file} is intact, but its age is unknown: "
+            f"its timestamp is {duration_text(-age_s)} ahead of this host's clock"
+        )
         raise CliError(
             ExitCode.NOT_FOUND,
             "AGE_UNKNOWN",
             ahead,
-            "check the clocks of this host and of the one that took it",
+            "check the clocks of this host and of the host that took the backup",
         )
     age_s = max(0.0, age_s)
     if max_age is not None and age_s > max_age * 3600:
         raise CliError(
             ExitCode.NOT_FOUND,
             "TOO_OLD",
-            f"{file} is whole, and {duration_text(age_s)} old",
-            "do backups still run?",
+            f"{file} is intact, but {duration_text(age_s)} old, which exceeds --max-age",
+            "check that the backup job is still running",
         )
     keys = f"{count_text(found.keys, 'key')}, {expiring:,} with a ttl"
-    said = f"whole  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
-    facts = _facts(file, found.header, found.keys, found.size_bytes) | {
+    summary = f"intact  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
+    data = _summary_json(file, found.header, found.keys, found.size_bytes) | {
         "expiring_keys": expiring,
         "age_s": round(age_s, 3),
     }
-    return Result(facts, [said, *_described(found.header)])
+    return Result(data, [summary, *_describe(found.header)])
 
 
-def _counted(chunks: Iterable[BackupChunk], done: Progress) -> Iterator[BackupChunk]:
+def _counted(chunks: Iterable[BackupChunk], progress: Progress) -> Iterator[BackupChunk]:
     for chunk in chunks:
-        done.reach(done.number + len(chunk.keys))
+        progress.reach(progress.number + len(chunk.keys))
         yield chunk
 
 
-def _described(header: BackupHeader) -> Iterator[str]:
+def _describe(header: BackupHeader) -> Iterator[str]:
     counts = (
         (len(header.cut), "shard"),
         (len(header.access.users), "user"),
         (len(header.access.roles), "role"),
     )
-    yield f"{header.cluster_id} as of {time_text(header.taken_ms)}: {', '.join(count_text(*count) for count in counts)}"
+    contents = ", ".join(count_text(*count) for count in counts)
+    yield f"{header.cluster_id} as of {time_text(header.taken_ms)}: {contents}"
     if header.pending_eventual:
-        yield f"not in it: {count_text(header.pending_eventual, 'eventual write')} without effect by then"
+        yield f"not included: {count_text(header.pending_eventual, 'pending eventual write')}"
     if header.losses:
-        yield from ("It was salvaged:", *header.losses)
+        yield from ("This backup was salvaged from data directories:", *header.losses)
 
 
-def _facts(file: str, header: BackupHeader, keys: int, size_bytes: int) -> dict[str, Any]:
+def _summary_json(file: str, header: BackupHeader, keys: int, size_bytes: int) -> dict[str, Any]:
     return {
         "file": file,
         "cluster_id": header.cluster_id,
         "release": header.release,
         "taken_ms": header.taken_ms,
-        "cut": list(header.cut),
+        "shard_revisions": list(header.cut),
         "keys": keys,
         "size_bytes": size_bytes,
         "users": len(header.access.users),

@@ -1,4 +1,4 @@
-"""`kvctl cert new | node | user | renew | rotate | list`: certificates, in a directory. None of them talks to a cluster."""
+"""The `kvctl cert` commands, which manage certificates in a local directory without contacting a cluster."""
 
 from __future__ import annotations
 
@@ -23,16 +23,23 @@ from kvctl.node_config import config_of
 if TYPE_CHECKING:
     from kvctl.ca import CertificateAuthority
 
-Place = Annotated[
-    Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")
+ClusterDir = Annotated[
+    Path, typer.Argument(metavar="CLUSTER", help="Certificate directory. Its name is the cluster id.")
 ]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the node or user.")]
 Hosts = Annotated[
-    list[str] | None, typer.Option("--host", help="Another name or address of a node, for tools as grpcurl.")
+    list[str] | None,
+    typer.Option("--host", help="Additional host name or address of the node, for tools such as grpcurl."),
 ]
 Days = Annotated[
     int,
-    typer.Option("--days", min=0, max=3650, show_default=False, help="How long it lasts (default: a year)."),
+    typer.Option(
+        "--days",
+        min=0,
+        max=3650,
+        show_default=False,
+        help="Lifetime of the certificate in days (default: one year).",
+    ),
 ]
 IssuerFile = Annotated[
     Path | None,
@@ -41,38 +48,38 @@ IssuerFile = Annotated[
         metavar="FILE",
         exists=True,
         dir_okay=False,
-        help="Sign with an existing authority: a PEM file with its certificate, any issuers above it, and its key.",
+        help="Sign with an existing CA: a PEM file with its certificate, issuer chain and key.",
     ),
 ]
 TrustDomain = Annotated[
     str,
     typer.Option(
-        "--trust-domain", metavar="NAME", help="Name this trust domain in these and all later certificates."
+        "--trust-domain", metavar="NAME", help="Trust domain to include in these and all later certificates."
     ),
 ]
-HAND_OUT = (
-    "bring each directory to its holder; nodes and clients that run take new files within a second or two"
+DISTRIBUTE_HINT = (
+    "copy each directory to its node or user; running nodes and clients reload the files within two seconds"
 )
 
-group = typer.Typer(no_args_is_help=True, help="Make and renew the certificates of nodes and users.")
+group = typer.Typer(no_args_is_help=True, help="Create and renew the certificates of nodes and users.")
 app.add_typer(group, name="cert", rich_help_panel=SECURITY)
 
 
 class Step(StrEnum):
-    """Of a rotation."""
+    """A step of a CA rotation."""
 
     TRUST = "trust"
     SIGN = "sign"
     RETIRE = "retire"
 
 
-def _open(place: Path) -> CertificateAuthority:
+def _open(cluster_dir: Path) -> CertificateAuthority:
     from kvctl.ca import CertificateAuthority
 
-    return CertificateAuthority(place)
+    return CertificateAuthority(cluster_dir)
 
 
-def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: str) -> Result:
+def _certificates_result(authority: CertificateAuthority, names: list[str] | None, *notes: str) -> Result:
     from kvcommon.credential_expiry import DAY_S, most_urgent
 
     now = time.time()
@@ -89,9 +96,9 @@ def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: st
         left = {"days_left": left_s // DAY_S, "seconds_left": left_s}
         data.append({"name": name, "kind": kind, **left, "state": state, "directory": directory})
     if authority.shortened:
-        cure = f"replace it in time: kvctl cert rotate {authority.directory} trust"
+        advice = f"rotate the CA before it expires: kvctl cert rotate {authority.directory} trust"
         notes = (
-            f"shortened to the end of the authority's chain: {', '.join(authority.shortened)}; {cure}",
+            f"shortened to the expiry of the CA's chain: {', '.join(authority.shortened)}; {advice}",
             *notes,
         )
     table = Table(["name", "kind", "validity", "state", "directory"], rows)
@@ -100,113 +107,130 @@ def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: st
 
 @command(group, "new")
 def new(
-    call: Context,
-    place: Place,
+    context: Context,
+    cluster_dir: ClusterDir,
     nodes: Annotated[
-        list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")
+        list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Name and listen address of each node.")
     ],
     hosts: Hosts = None,
     shards: Annotated[
-        int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")
+        int,
+        typer.Option(
+            "--shards", min=1, max=1024, help="Number of shards in the generated configuration files."
+        ),
     ] = 8,
     issuer: IssuerFile = None,
     trust_domain: TrustDomain = "",
 ) -> Result:
-    """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
+    """Create a CA, the user admin, and a certificate and configuration file for each node."""
     from kvcommon.addresses import is_loopback
     from kvctl.ca import CertificateAuthority, alternative_names
 
-    cluster_id = place.resolve().name
+    cluster_id = cluster_dir.resolve().name
     members = dict[str, str]()
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", cluster_id):
         raise usage(
-            f"{cluster_id!r} is no name for a cluster", "for example: kvctl cert new orders n1=10.0.0.1:7401"
+            f"{cluster_id!r} is not a valid cluster name",
+            "for example: kvctl cert new orders n1=10.0.0.1:7401",
         )
     for name, _, address in sorted(node.partition("=") for node in nodes):
         if not address or name in members or address in members.values():
             raise usage(
-                f"{name} needs a name and an address of its own",
+                f"node {name} needs a unique name and a unique address",
                 "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401",
             )
         members[name] = parse_endpoints(address, name)[0]
         alternative_names("node", name, hosts or ())
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
-    home = place.resolve() if all(map(is_loopback, members.values())) else None
-    with uninterrupted(), _emptied_on_error(place):
-        authority = CertificateAuthority.create(place, issuer, trust_domain)
+    home = cluster_dir.resolve() if all(map(is_loopback, members.values())) else None
+    with uninterrupted(), _emptied_on_error(cluster_dir):
+        authority = CertificateAuthority.create(cluster_dir, issuer, trust_domain)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
             config = config_of(
                 name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain
             )
-            (place / f"{name}.toml").write_text(config, "utf-8")
+            (cluster_dir / f"{name}.toml").write_text(config, "utf-8")
     first = next(iter(members))
     if home:
-        start = f"start each node on this machine, for example: kvnode run --config {place / first}.toml"
+        start = (
+            f"start each node on this machine, for example: kvnode run --config {cluster_dir / first}.toml"
+        )
     else:
-        start = f"{first}'s host gets {first}.toml and {first}/ into /etc/kvnode, readable for the group kvnode; and so on"
-    return _listed(
+        start = (
+            f"copy {first}.toml and {first}/ to /etc/kvnode on {first}'s host, "
+            "readable by the group kvnode; repeat for each node"
+        )
+    return _certificates_result(
         authority,
         None,
         start,
-        f"then: kvctl status --endpoints {members[first]} --credentials {place / 'admin'}",
-        f"keep {place / 'authority'} off the nodes: whoever has it may do everything",
+        f"then: kvctl status --endpoints {members[first]} --credentials {cluster_dir / 'admin'}",
+        f"keep {cluster_dir / 'authority'} off the nodes: its key grants full access to the cluster",
     )
 
 
 @command(group, "node")
-def node(call: Context, place: Place, name: Name, hosts: Hosts = None, days: Days = 0) -> Result:
-    """Write the certificate of one more node."""
-    (authority := _open(place)).issue("node", name, hosts or (), days)
-    return _listed(
-        authority, [name], f"to take it in: kvctl node add {name}=HOST:PORT --config {place / name}.toml"
+def node(
+    context: Context, cluster_dir: ClusterDir, name: Name, hosts: Hosts = None, days: Days = 0
+) -> Result:
+    """Issue a certificate for an additional node."""
+    (authority := _open(cluster_dir)).issue("node", name, hosts or (), days)
+    return _certificates_result(
+        authority,
+        [name],
+        f"to add the node, run kvctl node add {name}=HOST:PORT --config {cluster_dir / name}.toml",
     )
 
 
 @command(group, "user")
-def user(call: Context, place: Place, name: Name, days: Days = 0) -> Result:
-    """Write a user's certificate."""
-    (authority := _open(place)).issue("user", name, days=days)
-    return _listed(
-        authority, [name], f"it counts while the cluster knows the user: kvctl user set {name} ROLE"
+def user(context: Context, cluster_dir: ClusterDir, name: Name, days: Days = 0) -> Result:
+    """Issue a certificate for a user."""
+    (authority := _open(cluster_dir)).issue("user", name, days=days)
+    return _certificates_result(
+        authority, [name], f"the certificate is accepted only if the user exists: kvctl user set {name} ROLE"
     )
 
 
 @command(group, "renew")
 def renew(
-    call: Context,
-    place: Place,
+    context: Context,
+    cluster_dir: ClusterDir,
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Nodes and users to renew (default: all).")
     ] = None,
     days: Days = 0,
     trust_domain: TrustDomain = "",
 ) -> Result:
-    """Write new certificates, with new keys. The old ones count until their end."""
-    issued = (authority := _open(place)).issued
+    """Issue new certificates with new keys. The old certificates stay valid until they expire."""
+    issued = (authority := _open(cluster_dir)).issued
     for name in names or ():
         check_name("certificate", name, issued)
     if trust_domain:
         authority.set_trust_domain(trust_domain)
     for name in names or issued:
         authority.issue(issued[name].kind, name, days=days)
-    return _listed(authority, names, HAND_OUT)
+    return _certificates_result(authority, names, DISTRIBUTE_HINT)
 
 
 @command(group, "rotate")
 def rotate(
-    call: Context,
-    place: Place,
-    step: Annotated[Step, typer.Argument(help="In this order.")],
+    context: Context,
+    cluster_dir: ClusterDir,
+    step: Annotated[Step, typer.Argument(help="Step to perform: first trust, then sign, then retire.")],
     issuer: IssuerFile = None,
 ) -> Result:
-    """Replace the authority, in three steps. Everybody must have the files of one before the next."""
+    """Replace the CA in three steps.
+
+    trust adds the new CA to every ca.crt, sign reissues all certificates with it, and retire removes the old
+    CA. Distribute the files to all nodes and clients after each step.
+    """
     if issuer and step is not Step.TRUST:
         raise usage(
             f"--issuer does not apply to the step {step}",
-            f"kvctl cert rotate {place} trust --issuer {issuer}",
+            f"kvctl cert rotate {cluster_dir} trust --issuer {issuer}",
         )
-    authority = _open(place)
+    authority = _open(cluster_dir)
     with uninterrupted():
         if step is Step.TRUST:
             authority.trust(issuer)
@@ -214,22 +238,22 @@ def rotate(
             getattr(authority, step)()
     following = {Step.TRUST: Step.SIGN, Step.SIGN: Step.RETIRE}.get(step)
     then = (
-        f"when all have them: kvctl cert rotate {place} {following}"
+        f"once all have the new files, run kvctl cert rotate {cluster_dir} {following}"
         if following
-        else "then no older certificate counts"
+        else "after that, certificates from the old CA are rejected"
     )
-    return _listed(authority, None, HAND_OUT, then)
+    return _certificates_result(authority, None, DISTRIBUTE_HINT, then)
 
 
 @command(group, "list", "ls")
-def list_(call: Context, place: Place) -> Result:
-    """Show the certificates in the directory, and how long they last."""
-    return _listed(_open(place), None)
+def list_(context: Context, cluster_dir: ClusterDir) -> Result:
+    """List the certificates in the directory and when they expire."""
+    return _certificates_result(_open(cluster_dir), None)
 
 
 @contextmanager
 def _emptied_on_error(directory: Path) -> Iterator[None]:
-    """Remove what the block has added to a directory if it cannot write everything, so that the command can be repeated."""
+    """Remove what the block added to `directory` if a write fails, so that the command can be repeated."""
     before = set(directory.glob("*"))
     try:
         yield

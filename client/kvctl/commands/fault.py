@@ -1,6 +1,6 @@
-"""`kvctl fault link | partition | disk | clock | list | heal`: game days.
+"""The `kvctl fault` commands, which inject link, disk and clock faults for game days.
 
-Owns which node is asked for which fault, and how faults look. The calls are `kvctl.remote.faults`, what a fault does is the server's.
+This module chooses the nodes to call and formats the results. `kvctl.remote.faults` makes the calls.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ FOR_S_MAX = 3600.0
 CALL_TIMEOUT_S_MIN = 0.5
 
 
-class Way(StrEnum):
-    """--direction"""
+class Direction(StrEnum):
+    """The values of --direction."""
 
     BOTH = "both"
     OUT = "out"
@@ -44,119 +44,131 @@ class Way(StrEnum):
 NodeArgument = Annotated[
     str,
     typer.Argument(
-        metavar="NODE", help="The node's name, as in kvctl members.", autocompletion=complete_node
+        metavar="NODE", help="Name of the node, as shown by kvctl liveness.", autocompletion=complete_node
     ),
 ]
 ForOption = Annotated[
-    float, typer.Option("--for", min=0.001, max=FOR_S_MAX, metavar="SECONDS", help="How long it lasts.")
+    float, typer.Option("--for", min=0.001, max=FOR_S_MAX, metavar="SECONDS", help="Duration of the fault.")
 ]
 DelayOption = Annotated[
-    int, typer.Option("--delay", min=0, max=60_000, metavar="MS", help="Delay of each message or write.")
+    int,
+    typer.Option("--delay", min=0, max=60_000, metavar="MS", help="Delay to add to each message or write."),
 ]
 
 
 @dataclass
 class Nodes:
-    """The cluster's nodes, as a fault command sees them: who serves faults, and who does not answer."""
+    """The cluster's nodes. Records which of them turned out to be unreachable."""
 
     client: FaultClient
     addresses: dict[str, str]
-    silent: dict[str, CliError] = field(default_factory=dict)
+    unreachable: dict[str, CliError] = field(default_factory=dict)
 
     def address(self, name: str) -> str:
-        """Raises a usage failure for an unknown name."""
+        """Return a node's address. Raise a usage error for an unknown name."""
         if name not in self.addresses:
             raise usage(
-                f"{name!r} is not a node of this cluster", f"its nodes are {', '.join(self.addresses)}"
+                f"{name!r} is not a node of this cluster", f"the nodes are {', '.join(self.addresses)}"
             )
         return self.addresses[name]
 
-    def ask(self, name: str, call: Callable[[str], Any]) -> Any:
-        """What a node answers; None, and it counts as silent, if it does not. Raises any other failure."""
+    def try_call(self, name: str, rpc: Callable[[str], Any]) -> Any:
+        """Return a node's response, or record the node as unreachable and return None."""
         from kvctl.remote.admin import MOVES_ON
 
         try:
-            return call(self.address(name))
+            return rpc(self.address(name))
         except CliError as failure:
             if failure.reason not in MOVES_ON:
                 raise
-            self.silent[name] = failure
+            self.unreachable[name] = failure
             return None
 
-    def reached(self, names: Iterable[str]) -> list[str]:
-        """Those that serve faults. Raises before anything is injected: where a node serves none; where nobody answers."""
+    def check_reachable(self, names: Iterable[str]) -> list[str]:
+        """Return the reachable nodes among `names`.
+
+        This check runs before any fault is injected. It raises `CliError` if a node has fault injection
+        disabled, or if no node responds.
+        """
         names = list(dict.fromkeys(names))
-        answers = {name: self.ask(name, self.client.active) for name in names}
-        found = [name for name in names if answers[name] is not None]
+        responses = {name: self.try_call(name, self.client.active) for name in names}
+        found = [name for name in names if responses[name] is not None]
         if not found:
-            raise self.silent[names[0]]
+            raise self.unreachable[names[0]]
         return found
 
     def inject(self, name: str, fault: fault_pb2.InjectedFault, for_s: float) -> list[tuple[str, Any]]:
-        """A row for the answer; none from a node that does not answer."""
-        answer = self.ask(name, lambda address: self.client.inject(address, fault, for_s))
-        return [] if answer is None else [(name, answer)]
+        """Inject a fault and return its result row, or no row if the node is unreachable."""
+        response = self.try_call(name, lambda address: self.client.inject(address, fault, for_s))
+        return [] if response is None else [(name, response)]
 
-    def hurt_between(
+    def inject_between(
         self, pairs: list[tuple[str, str]], make: Callable[..., fault_pb2.InjectedFault], for_s: float
     ) -> list[tuple[str, Any]]:
-        """Hurt links both ways: each end what it sends, so that every request, a forwarded one too, is hurt once. Where one end
-        does not answer, the other one hurts what comes as well.
+        """Inject a link fault in both directions between each pair of nodes.
+
+        Each node applies the fault to its outgoing traffic, so that every request, including a forwarded one,
+        is affected exactly once. If one node is unreachable, the other applies it in both directions.
         """
-        there = self.reached(name for pair in pairs for name in pair)
+        reachable = self.check_reachable(name for pair in pairs for name in pair)
         rows = []
-        for one, other in pairs:
-            ends = [(one, other), (other, one)]
-            both = one in there and other in there
+        for first, other in pairs:
+            ends = [(first, other), (other, first)]
+            both = first in reachable and other in reachable
             for node, peer in ends:
-                if node in there:
+                if node in reachable:
                     rows += self.inject(node, make(peer, direction="out" if both else "both"), for_s)
         return rows
 
 
 @contextmanager
-def nodes_of(call: Context) -> Iterator[Nodes]:
-    """The nodes of the cluster that the options name."""
+def open_nodes(context: Context) -> Iterator[Nodes]:
+    """Yield the nodes of the selected cluster, with an open fault client."""
     from kvctl.remote.faults import FaultClient
 
-    with call.admin() as admin:
+    with context.admin() as admin:
         _, known = admin.members()
     addresses = {member.name: member.address for member in known.members}
-    with FaultClient(max(CALL_TIMEOUT_S_MIN, call.timeout_s / (2 * max(1, len(addresses))))) as client:
+    with FaultClient(max(CALL_TIMEOUT_S_MIN, context.timeout_s / (2 * max(1, len(addresses))))) as client:
         yield Nodes(client, addresses)
 
 
-group = typer.Typer(no_args_is_help=True, help="Game days: break a node's links, disk or clock for a while.")
+group = typer.Typer(no_args_is_help=True, help="Inject temporary link, disk and clock faults, for game days.")
 app.add_typer(group, name="fault", rich_help_panel=CLUSTER)
 
 
 @command(group, "link")
 def link(
-    call: Context,
+    context: Context,
     node: NodeArgument,
     peer: Annotated[
         str,
         typer.Argument(
-            metavar="[PEER]", help="The other end; default: all other nodes.", autocompletion=complete_node
+            metavar="[PEER]",
+            help="Node at the other end of the link (default: all other nodes).",
+            autocompletion=complete_node,
         ),
     ] = "",
-    cut: Annotated[bool, typer.Option("--cut", help="Nothing passes.")] = False,
+    drop_all: Annotated[bool, typer.Option("--drop-all", help="Drop every message.")] = False,
     loss: Annotated[
-        float, typer.Option("--loss", min=0, max=1, help="Probability that a message is lost.")
+        float, typer.Option("--loss", min=0, max=1, help="Probability of dropping each message.")
     ] = 0.0,
     delay: DelayOption = 0,
     jitter: Annotated[
         int,
-        typer.Option("--jitter", min=0, max=60_000, metavar="MS", help="Random delay on top, up to this."),
+        typer.Option(
+            "--jitter", min=0, max=60_000, metavar="MS", help="Maximum random delay to add on top of --delay."
+        ),
     ] = 0,
     direction: Annotated[
-        Way, typer.Option("--direction", help="Only what NODE sends, or only what it gets.")
-    ] = Way.BOTH,
+        Direction,
+        typer.Option("--direction", help="Affect only the traffic that NODE sends (out) or receives (in)."),
+    ] = Direction.BOTH,
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
-    """Hurt the link between two nodes: requests get lost, or come late. Clients' own connections are left alone.
+    """Drop or delay messages between two nodes. Client connections are not affected.
 
-    kvctl fault link n1 n2 --cut --for 30
+    kvctl fault link n1 n2 --drop-all --for 30
 
     kvctl fault link n1 n2 --delay 50 --jitter 10
 
@@ -164,40 +176,40 @@ def link(
     """
     from kvctl.remote.faults import link_fault
 
-    if cut and loss:
-        raise usage("--cut and --loss cannot be combined", "--cut is --loss 1")
-    if not (cut or loss or delay or jitter):
-        raise usage("say what happens to the link", "give --cut, --loss, --delay or --jitter")
+    if drop_all and loss:
+        raise usage("--drop-all and --loss cannot be combined", "--drop-all is the same as --loss 1")
+    if not (drop_all or loss or delay or jitter):
+        raise usage("no link fault was specified", "pass --drop-all, --loss, --delay or --jitter")
     if node == peer:
-        raise usage(f"{node} has no link to itself")
+        raise usage(f"NODE and PEER must differ, but both are {node}")
 
     def make(to: str, direction: Any) -> fault_pb2.InjectedFault:
         return link_fault(
-            to, loss=1.0 if cut else loss, delay_ms=delay, jitter_ms=jitter, direction=direction
+            to, loss=1.0 if drop_all else loss, delay_ms=delay, jitter_ms=jitter, direction=direction
         )
 
-    with nodes_of(call) as nodes:
+    with open_nodes(context) as nodes:
         for name in (node, peer or node):
             nodes.address(name)
         peers = [peer] if peer else [name for name in nodes.addresses if name != node]
-        if direction is Way.BOTH:
-            rows = nodes.hurt_between([(node, other) for other in peers], make, for_)
+        if direction is Direction.BOTH:
+            rows = nodes.inject_between([(node, other) for other in peers], make, for_)
         else:
-            nodes.reached([node])
+            nodes.check_reachable([node])
             rows = nodes.inject(node, make(peer, direction=direction.value), for_)
-        return begun(nodes, rows)
+        return injected_result(nodes, rows)
 
 
 @command(group, "partition")
 def partition(
-    call: Context,
-    one: Annotated[str, typer.Argument(metavar="NODE,...", help="One side.")],
+    context: Context,
+    first: Annotated[str, typer.Argument(metavar="NODE,...", help="Nodes on one side.")],
     other: Annotated[
-        str, typer.Argument(metavar="[NODE,...]", help="The other side; default: all others.")
+        str, typer.Argument(metavar="[NODE,...]", help="Nodes on the other side (default: all other nodes).")
     ] = "",
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
-    """Cut every link between two groups of nodes, at both ends. A node in neither group still reaches both.
+    """Drop all messages between two groups of nodes. A node in neither group still reaches both.
 
     kvctl fault partition n1,n2 n3 --for 30
 
@@ -205,14 +217,16 @@ def partition(
     """
     from kvctl.remote.faults import cut
 
-    with nodes_of(call) as nodes:
-        left = _group(one, nodes)
+    with open_nodes(context) as nodes:
+        left = _group(first, nodes)
         right = _group(other, nodes) if other else [name for name in nodes.addresses if name not in left]
         if both := [name for name in left if name in right]:
             raise usage(f"{', '.join(both)} cannot be on both sides")
         if not right:
-            raise usage("there is nobody on the other side", f"the nodes are {', '.join(nodes.addresses)}")
-        return begun(nodes, nodes.hurt_between([(a, b) for a in left for b in right], cut, for_))
+            raise usage(
+                "the other side of the partition is empty", f"the nodes are {', '.join(nodes.addresses)}"
+            )
+        return injected_result(nodes, nodes.inject_between([(a, b) for a in left for b in right], cut, for_))
 
 
 def _group(text: str, nodes: Nodes) -> list[str]:
@@ -220,20 +234,20 @@ def _group(text: str, nodes: Nodes) -> list[str]:
     for name in names:
         nodes.address(name)
     if not names:
-        raise usage("a side of the partition names no node", "for example kvctl fault partition n1,n2 n3")
+        raise usage("one side of the partition is empty", "for example kvctl fault partition n1,n2 n3")
     return names
 
 
 @command(group, "disk")
 def disk(
-    call: Context,
+    context: Context,
     node: NodeArgument,
     delay: DelayOption = 0,
-    full: Annotated[bool, typer.Option("--full", help="Writes are refused for want of space.")] = False,
-    fail: Annotated[bool, typer.Option("--fail", help="The next sync fails, which stops the node.")] = False,
+    full: Annotated[bool, typer.Option("--full", help="Fail writes as if the disk were full.")] = False,
+    fail: Annotated[bool, typer.Option("--fail", help="Fail the next sync, which stops the node.")] = False,
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
-    """Make a node's log disk slow (each write and each sync by --delay), full, or broken.
+    """Make a node's WAL disk slow, full or faulty. --delay applies to each write and each sync.
 
     kvctl fault disk n1 --delay 200 --for 30
 
@@ -242,23 +256,28 @@ def disk(
     from kvctl.remote.faults import disk_fault
 
     if not (delay or full or fail):
-        raise usage("say what is wrong with the disk", "give --delay, --full or --fail")
-    return _inject_one(call, node, disk_fault(delay_ms=delay, full=full, fail=fail), for_)
+        raise usage("no disk fault was specified", "pass --delay, --full or --fail")
+    return _inject_one(context, node, disk_fault(delay_ms=delay, full=full, fail=fail), for_)
 
 
 @command(group, "clock")
 def clock(
-    call: Context,
+    context: Context,
     node: NodeArgument,
     offset: Annotated[
-        int, typer.Option("--offset", metavar="MS", help="How far the clock is ahead; negative: behind.")
+        int,
+        typer.Option(
+            "--offset", metavar="MS", help="Offset to add to the clock; a negative value sets it back."
+        ),
     ] = 0,
     rate: Annotated[
-        float, typer.Option("--rate", min=0.5, max=2, help="Speed of the clock: 1.01 gains 10 ms a second.")
+        float, typer.Option("--rate", min=0.5, max=2, help="Speed of the clock; 1.01 gains 10 ms per second.")
     ] = 1.0,
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
-    """Make a node's wall clock wrong. What it stamped with a clock ahead stays ahead when the fault ends.
+    """Skew a node's wall clock.
+
+    Timestamps that the node issued while its clock was ahead remain ahead after the fault ends.
 
     kvctl fault clock n1 --offset 5000
 
@@ -267,106 +286,116 @@ def clock(
     from kvctl.remote.faults import clock_fault
 
     if not offset and (math.isnan(rate) or rate == 1.0):
-        raise usage("say what is wrong with the clock", "give --offset or --rate")
-    return _inject_one(call, node, clock_fault(offset_ms=offset, rate=rate), for_)
+        raise usage("no clock fault was specified", "pass --offset or --rate")
+    return _inject_one(context, node, clock_fault(offset_ms=offset, rate=rate), for_)
 
 
-def _inject_one(call: Context, node: str, fault: fault_pb2.InjectedFault, for_s: float) -> Result:
-    with nodes_of(call) as nodes:
-        nodes.reached([node])
-        return begun(nodes, nodes.inject(node, fault, for_s))
+def _inject_one(context: Context, node: str, fault: fault_pb2.InjectedFault, for_s: float) -> Result:
+    with open_nodes(context) as nodes:
+        nodes.check_reachable([node])
+        return injected_result(nodes, nodes.inject(node, fault, for_s))
 
 
 @command(group, "list")
-def list_(call: Context) -> Result:
-    """Show what is injected, at every node. A node that serves no faults, or does not answer, is shown as such."""
-    with nodes_of(call) as nodes:
-        rows, without = _each(nodes, list(nodes.addresses), nodes.client.active)
-        return faults_answer(rows, not_asked(nodes, without))
+def list_(context: Context) -> Result:
+    """List the active faults on all nodes.
+
+    Nodes that are unreachable or have fault injection disabled are listed too.
+    """
+    with open_nodes(context) as nodes:
+        rows, disabled = _each(nodes, list(nodes.addresses), nodes.client.active)
+        return faults_result(rows, skipped_nodes(nodes, disabled))
 
 
 @command(group, "heal")
 def heal(
-    call: Context,
+    context: Context,
     node: Annotated[
         str,
         typer.Argument(
-            metavar="[NODE]", help="Only there; default: at every node.", autocompletion=complete_node
+            metavar="[NODE]", help="Node to heal (default: all nodes).", autocompletion=complete_node
         ),
     ] = "",
-    fault_id: Annotated[str, typer.Option("--id", help="Only this fault of NODE, as list shows it.")] = "",
+    fault_id: Annotated[
+        str, typer.Option("--id", help="Heal only this fault of NODE, as shown by kvctl fault list.")
+    ] = "",
 ) -> Result:
-    """End faults before their time: all of them, those of a node, or one.
+    """End faults early: on all nodes, on one node, or a single fault.
 
     kvctl fault heal
 
     kvctl fault heal n1 --id 3
     """
     if fault_id and not node:
-        raise usage("--id names a fault of one node", "for example kvctl fault heal n1 --id 3")
-    with nodes_of(call) as nodes:
+        raise usage("--id requires a NODE", "for example kvctl fault heal n1 --id 3")
+    with open_nodes(context) as nodes:
         names = [node] if node else list(nodes.addresses)
-        rows, without = _each(nodes, names, lambda address: nodes.client.heal(address, fault_id))
-        if node and not rows and (failure := nodes.silent.get(node)):
+        rows, disabled = _each(nodes, names, lambda address: nodes.client.heal(address, fault_id))
+        if node and not rows and (failure := nodes.unreachable.get(node)):
             raise failure
-    missing = not_asked(nodes, without)
+    skipped = skipped_nodes(nodes, disabled)
     healed = [f"healed  {name}  {fault.id}  {fault_text(fault)}" for name, fault in rows]
-    nothing = "there was nothing to heal" + (" where somebody answered" if nodes.silent else "")
-    notes = [Notice(f"{name}: {why}", aside=True) for name, why in missing.items()]
-    data = {"healed": [fault_json(name, fault) for name, fault in rows], "not_asked": missing}
+    nothing = "there was nothing to heal" + (" on the reachable nodes" if nodes.unreachable else "")
+    notes = [Notice(f"{name}: {reason}", aside=True) for name, reason in skipped.items()]
+    data = {"healed": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
     return Result(data, [*(healed or [nothing]), *notes])
 
 
 def _each(
-    nodes: Nodes, names: list[str], call: Callable[[str], Any]
+    nodes: Nodes, names: list[str], rpc: Callable[[str], Any]
 ) -> tuple[list[tuple[str, Any]], list[str]]:
-    """The faults that the nodes tell of, as rows, and the nodes that serve none. Raises if not one of them does."""
+    """Call each node, and return the fault rows and the nodes that have fault injection disabled.
+
+    Raises `CliError` if fault injection is disabled on every node that responded.
+    """
     from kvctl.remote.faults import DISABLED
 
     rows = []
-    without = []
+    disabled = []
     last: CliError | None = None
     for name in names:
         try:
-            rows += [(name, fault) for fault in nodes.ask(name, call) or ()]
+            rows += [(name, fault) for fault in nodes.try_call(name, rpc) or ()]
         except CliError as failure:
             if failure.reason != DISABLED:
                 raise
             last = failure
-            without.append(name)
-    if last is not None and len(without) + len(nodes.silent) == len(names):
+            disabled.append(name)
+    if last is not None and len(disabled) + len(nodes.unreachable) == len(names):
         raise last
-    return rows, without
+    return rows, disabled
 
 
-def not_asked(nodes: Nodes, without: Iterable[str] = ()) -> dict[str, str]:
-    """Why nodes said nothing, by name."""
-    silent = {
-        name: "did not answer in time" if failure.reason == "DEADLINE_EXCEEDED" else "does not answer"
-        for name, failure in nodes.silent.items()
+def skipped_nodes(nodes: Nodes, disabled: Iterable[str] = ()) -> dict[str, str]:
+    """Return the reason why each skipped node was skipped, by node name."""
+    unreachable = {
+        name: "timed out" if failure.reason == "DEADLINE_EXCEEDED" else "unreachable"
+        for name, failure in nodes.unreachable.items()
     }
-    silent |= {name: failure.message for name, failure in nodes.silent.items() if failure.label != NO_ANSWER}
-    return silent | dict.fromkeys(without, "serves no faults (faults.enabled = false)")
+    unreachable |= {
+        name: failure.message for name, failure in nodes.unreachable.items() if failure.label != NO_ANSWER
+    }
+    return unreachable | dict.fromkeys(disabled, "fault injection is disabled (faults.enabled = false)")
 
 
 def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
-    """A fault for programs."""
+    """Return a fault as JSON values."""
     kind = fault.WhichOneof("fault") or "unknown"
     what = {kind: as_plain(getattr(fault, kind))} if kind != "unknown" else {}
     times = {"duration_ms": fault.duration_ms, "remaining_ms": fault.remaining_ms}
     return {"node": node, "id": fault.id, "kind": kind, **what, **times}
 
 
-def begun(nodes: Nodes, rows: list[tuple[str, Any]]) -> Result:
-    """What has begun. Raises if nothing has, because nobody answered."""
+def injected_result(nodes: Nodes, rows: list[tuple[str, Any]]) -> Result:
+    """Return the result for newly injected faults. Raise `CliError` if no node responded."""
     if not rows:
-        raise next(iter(nodes.silent.values()))
-    return faults_answer(rows, not_asked(nodes))
+        raise next(iter(nodes.unreachable.values()))
+    return faults_result(rows, skipped_nodes(nodes))
 
 
-def faults_answer(rows: list[tuple[str, Any]], missing: dict[str, str]) -> Result:
-    """Faults, and who could not be asked."""
+def faults_result(rows: list[tuple[str, Any]], skipped: dict[str, str]) -> Result:
+    """Return a result that lists faults and skipped nodes."""
     table: list[list[object]] = [[name, fault.id, fault_text(fault), ends_in(fault)] for name, fault in rows]
-    table += [[name, "", why, ""] for name, why in missing.items()]
-    data = {"faults": [fault_json(name, fault) for name, fault in rows], "not_asked": missing}
+    table += [[name, "", reason, ""] for name, reason in skipped.items()]
+    data = {"faults": [fault_json(name, fault) for name, fault in rows], "skipped": skipped}
     return Result(data, [Table(["node", "id", "fault", "ends in"], table)])

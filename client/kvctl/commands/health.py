@@ -1,6 +1,6 @@
-"""`kvctl health`: whether the cluster could lose a node now; what a rolling restart waits for between two nodes.
+"""The `kvctl health` command, which checks whether the cluster can tolerate stopping a node.
 
-Owns the judgement, as a function of what the nodes say about themselves, and how it looks. Never changes anything.
+A rolling restart waits for this check between nodes. The command is read-only.
 """
 
 from __future__ import annotations
@@ -22,195 +22,214 @@ if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
 
 LAG_ENTRIES_MAX = 1_000
-"""A follower may be so many entries behind its leader and count as caught up: under load some are always on their way."""
-SPARING_MIN = 3
-"""Replicas of a shard of which any one may be stopped."""
+"""The lag in entries up to which a follower counts as caught up. Under load, some lag is normal."""
+FAULT_TOLERANT_REPLICAS_MIN = 3
+"""The number of replicas that a shard needs to stay available while one is stopped."""
 POLL_INTERVAL_S = 0.2
 
 
 class Health(NamedTuple):
-    """What the nodes' words amount to."""
+    """The result of a health check."""
 
     nodes: list[dict[str, Any]]
-    """name, address, state ("" without an answer), leads, shards, behind: entries of its worst replica, as leaders say.
-    A node without an answer also has failure, which says why."""
+    """One row per node, with the keys name, address, state, leads, shards and lag.
+
+    `lag` is the node's largest replication lag in entries, as reported by the leaders. A node that did not
+    respond has an empty `state`, and a `failure` key with the reason.
+    """
     problems: list[str]
-    """Sentences; none: healthy."""
+    """The problems that were found. The cluster is healthy if there are none."""
     can_spare_a_node: bool = False
-    """Whether the others are a majority in every shard while one node is stopped, as far as the number of replicas goes."""
+    """True if every shard has enough replicas to keep a majority while one node is stopped."""
     warnings: Sequence[str] = ()
-    """Sentences about what needs attention, but does not endanger a rolling restart."""
+    """Findings that need attention but do not endanger a rolling restart."""
 
 
 @command(app, "health", panel=CLUSTER)
 def health(
-    call: Context,
+    context: Context,
     wait: Annotated[
-        float, typer.Option("--wait", min=0, metavar="SECONDS", help="Wait for it, up to this long.")
+        float,
+        typer.Option(
+            "--wait", min=0, metavar="SECONDS", help="Wait up to this long for the cluster to become healthy."
+        ),
     ] = 0.0,
 ) -> Result:
-    """Say whether all nodes are ACTIVE, all shards led, and all replicas caught up. Exit code 4 if not.
+    """Check that all nodes are ACTIVE, all shards have a leader, and all replicas are caught up.
 
-    While it is so, one node may be stopped without an outage: ask before each step of a rolling restart.
+    Exits with code 4 if the cluster is unhealthy. A healthy cluster with at least three replicas per shard
+    can lose one node without an outage, so run this before each step of a rolling restart.
     """
-    until = time.monotonic() + wait
-    found = ask(call)
-    if found.problems and wait:
-        with spinner("Waiting for a healthy cluster …", call.as_json):
-            while found.problems and time.monotonic() < until:
+    deadline = time.monotonic() + wait
+    report = check_health(context)
+    if report.problems and wait:
+        with spinner("Waiting for a healthy cluster …", context.as_json):
+            while report.problems and time.monotonic() < deadline:
                 time.sleep(POLL_INTERVAL_S)
-                found = ask(call)
+                report = check_health(context)
     data = {
-        "healthy": not found.problems,
-        "problems": found.problems,
-        "warnings": list(found.warnings),
-        "nodes": found.nodes,
+        "healthy": not report.problems,
+        "problems": report.problems,
+        "warnings": list(report.warnings),
+        "nodes": report.nodes,
     }
-    return Result(data, parts_of(found), ExitCode.UNAVAILABLE if found.problems else ExitCode.OK)
+    return Result(data, parts_of(report), ExitCode.UNAVAILABLE if report.problems else ExitCode.OK)
 
 
-def ask(call: Context) -> Health:
-    """Ask every node about itself, and judge. Nobody's answer is a finding, too."""
+def check_health(context: Context) -> Health:
+    """Fetch and evaluate every node's status. An unreachable cluster is reported as a problem."""
     from kvapi.v1 import cluster_pb2
 
-    with call.admin() as admin:
+    with context.admin() as admin:
         try:
-            shape = admin.topology()
+            topology = admin.topology()
         except CliError as failure:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
             return Health([], [failure.message])
         request = cluster_pb2.StatusRequest()
-        answers = admin.every(
-            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), shape.members
+        responses = admin.every(
+            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), topology.members
         )
-    return judge(shape, {member.name: answer for member, answer in answers.items()})
+    return judge(topology, {member.name: response for member, response in responses.items()})
 
 
-def _own(name: str, answer: cluster_pb2.StatusResponse | CliError) -> cluster_pb2.StatusResponse | CliError:
-    """A lost node's successor answers at its address, but not for it."""
-    if isinstance(answer, CliError) or answer.node.name in ("", name):
-        return answer
-    if answer.node.name.partition("~")[0] != name.partition("~")[0]:
-        told = f"{answer.node.name} answers at its address in the cluster map: kvctl node list"
-        return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
-    told = f"is lost, and {answer.node.name} is taking its place: kvctl node list"
-    return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
+def _check_identity(
+    name: str, response: cluster_pb2.StatusResponse | CliError
+) -> cluster_pb2.StatusResponse | CliError:
+    """Return the response if it came from the member `name`, or an error if another node has its address."""
+    if isinstance(response, CliError) or response.node.name in ("", name):
+        return response
+    if response.node.name.partition("~")[0] != name.partition("~")[0]:
+        message = f"its address in the cluster map belongs to {response.node.name}; see kvctl node list"
+        return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
+    message = f"the node is lost, and {response.node.name} is replacing it; see kvctl node list"
+    return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", message)
 
 
 def _address_problems(
-    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]
+    topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
 ) -> list[str]:
-    """Describe the members whose address in the map is outdated, and those that call their peers but cannot be called."""
+    """Describe the members whose address in the map is outdated, or that their peers cannot reach."""
     problems = [
-        f"{member.name} advertises {member.advertised_address}, but the cluster map has {member.address}: the map changes "
-        "once a peer has called it at the new address and shard 0 has a leader"
-        for member in shape.members
+        f"{member.name} advertises {member.advertised_address}, but the cluster map has {member.address}: "
+        "the map is updated once a peer reaches the new address and shard 0 has a leader"
+        for member in topology.members
         if member.advertised_address
     ]
     callers: dict[tuple[str, str], list[str]] = {}
-    for name, answer in answers.items():
-        for peer in () if isinstance(answer, CliError) else sorted(answer.unreachable_peers.items()):
+    for name, response in responses.items():
+        for peer in () if isinstance(response, CliError) else sorted(response.unreachable_peers.items()):
             callers.setdefault(peer, []).append(name)
     for (name, address), names in callers.items():
         problems.append(
-            f"{name} runs, but {', '.join(names)} cannot call it at {address}: check its firewall, port mapping and "
-            "node.advertise"
+            f"{name} is running, but {', '.join(names)} cannot reach it at {address}: "
+            "check its firewall, port mapping and node.advertise"
         )
     return problems
 
 
 def judge(
-    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]
+    topology: cluster_pb2.TopologyResponse, responses: Mapping[str, cluster_pb2.StatusResponse | CliError]
 ) -> Health:
-    """What is wrong, by the word of each node about itself and of each leader about its followers."""
+    """Evaluate the cluster's health from each node's status and each leader's report of follower lag."""
     from kvapi.v1 import kv_pb2, message_pb2
 
-    addresses = {member.name: member.address for member in shape.members}
-    answers = {name: _own(name, answer) for name, answer in answers.items()}
+    addresses = {member.name: member.address for member in topology.members}
+    responses = {name: _check_identity(name, response) for name, response in responses.items()}
     leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
-    for name, answer in answers.items():
-        for shard in () if isinstance(answer, CliError) else answer.shards:
-            # (A leader that was cut off may still think that it leads: the later term counts.)
+    for name, response in responses.items():
+        for shard in () if isinstance(response, CliError) else response.shards:
+            # A partitioned leader may still claim leadership, so the highest term wins.
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
-    problems = _address_problems(shape, answers)
+    problems = _address_problems(topology, responses)
     warnings: list[str] = []
     nodes: list[dict[str, Any]] = []
-    for name, answer in answers.items():
+    for name, response in responses.items():
         lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
         row = {"name": name, "address": addresses[name], "state": "", "leads": 0, "shards": 0}
-        nodes.append(row | {"behind": max(lags.values(), default=0)})
-        if isinstance(answer, CliError):
-            problems.append(f"{name}: {answer.message}")
-            nodes[-1]["failure"] = answer.label
+        nodes.append(row | {"lag": max(lags.values(), default=0)})
+        if isinstance(response, CliError):
+            problems.append(f"{name}: {response.message}")
+            nodes[-1]["failure"] = response.label
             continue
-        state = enum_name(message_pb2.NodeState, answer.node.state)
-        leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)
-        nodes[-1].update(state=state, leads=leads, shards=len(answer.shards))
-        # (Where nothing is written nobody falls behind, also who is cut off.)
-        astray = [
-            one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]
+        state = enum_name(message_pb2.NodeState, response.node.state)
+        leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in response.shards)
+        nodes[-1].update(state=state, leads=leads, shards=len(response.shards))
+        # On an idle shard, a partitioned replica has no lag, so also check which leader it follows.
+        wrong_leader = [
+            replica.shard
+            for replica in response.shards
+            if replica.shard in leaders and replica.leader != leaders[replica.shard][1]
         ]
-        if warning := _certificate_warning(answer):
-            is_critical = answer.certificate_critical or answer.certificate_expires_s <= 0
+        if warning := _certificate_warning(response):
+            is_critical = response.certificate_critical or response.certificate_expires_s <= 0
             (problems if is_critical else warnings).append(f"{name}: {warning}")
-        if answer.damaged_shards:
+        if response.damaged_shards:
             problems.append(
-                f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log"
+                f"{name} has corrupt rows in shard {numbers_text(response.damaged_shards)}: see its log"
             )
-        elif answer.out_of_space:
-            problems.append(f"{name} has no space: it refuses writes")
-        elif answer.store_full and state == "RECOVERING":
+        elif response.out_of_space:
+            problems.append(f"{name} is out of disk space and rejects writes")
+        elif response.store_full and state == "RECOVERING":
             problems.append(
-                f"{name} is full ({used_text(answer)} in use) and has not caught up: if this lasts, give it more space, or "
-                "replace it with an empty node that has room for the data and one more copy of a shard (kvctl node replace)"
+                f"{name} is full ({used_text(response)} in use) and has not caught up: if this persists, "
+                "give it more space, or replace it with an empty node that has room for the data and one "
+                "more copy of a shard (kvctl node replace)"
             )
-        elif answer.store_full:
+        elif response.store_full:
             problems.append(
-                f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space"
+                f"{name} is full ({used_text(response)} in use) and rejects new data: delete keys, "
+                "or add space"
             )
         elif state != "ACTIVE":
             problems.append(f"{name} is {state}, not ACTIVE")
-        elif astray:
+        elif wrong_leader:
             problems.append(
-                f"{name} does not follow the leader of shard{'s' * (len(astray) > 1)} {numbers_text(astray)}"
+                f"{name} does not follow the leader of shard{'s' * (len(wrong_leader) > 1)} "
+                f"{numbers_text(wrong_leader)}"
             )
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
-    statuses = [answer for answer in answers.values() if not isinstance(answer, CliError)]
+    statuses = [response for response in responses.values() if not isinstance(response, CliError)]
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
-        problems = [
-            split
-        ]  # The nodes' answers are about different clusters, so the other findings would mislead.
+        # The responses describe different clusters, so the other findings would be misleading.
+        problems = [split]
     elif any(status.restoring for status in statuses):
-        problems.append("it was restored, and takes writes when all copies are there: kvctl node list")
-    if alone := [place.shard for place in shape.shards if place.shard not in leaders]:
         problems.append(
-            f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader"
+            "the cluster was restored, and accepts writes once all replicas are in place; see kvctl node list"
+        )
+    if leaderless := [placement.shard for placement in topology.shards if placement.shard not in leaders]:
+        problems.append(
+            f"shard{'s' * (len(leaderless) > 1)} {numbers_text(leaderless)} "
+            f"{'have' if len(leaderless) > 1 else 'has'} no leader"
         )
     return Health(
-        nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards), warnings
+        nodes,
+        problems,
+        all(len(placement.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for placement in topology.shards),
+        warnings,
     )
 
 
-def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
-    """Return what a node says about its certificates. A node of an older release reports only the seconds that are left."""
+def _certificate_warning(response: cluster_pb2.StatusResponse) -> str:
+    """Return the node's warning about its certificates, or "" if there is none."""
     from kvcommon.credential_expiry import Expiry
 
-    if answer.HasField("certificate_warning") or not answer.HasField("certificate_expires_s"):
-        return answer.certificate_warning
-    expiry = Expiry(answer.certificate_expires_s)
+    if response.HasField("certificate_warning") or not response.HasField("certificate_expires_s"):
+        return response.certificate_warning
+    expiry = Expiry(response.certificate_expires_s)
     return f"its certificate {expiry.describe(now=0)}" if expiry.urgency(now=0) else ""
 
 
-def parts_of(found: Health) -> list[Part]:
-    """One row a node, then the verdict."""
+def parts_of(report: Health) -> list[Part]:
+    """Format the result as a table of nodes, followed by the warnings and the verdict."""
     parts: list[Part] = []
-    if found.nodes:
+    if report.nodes:
         rows: list[list[object]] = []
-        for node in found.nodes:
+        for node in report.nodes:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
             rows.append(
                 [
@@ -218,13 +237,16 @@ def parts_of(found: Health) -> list[Part]:
                     node["address"],
                     node["state"] or node["failure"],
                     leads,
-                    f"{node['behind']:,}",
+                    f"{node['lag']:,}",
                 ]
             )
-        parts.append(Table(["node", "address", "state", "leads", "behind"], rows, right="leads behind"))
-    parts += [f"warning: {warning}" for warning in found.warnings]
-    if not found.problems:
+        parts.append(Table(["node", "address", "state", "leads", "lag"], rows, right="leads lag"))
+    parts += [f"warning: {warning}" for warning in report.warnings]
+    if not report.problems:
         spare = ": one node may be stopped without an outage"
-        few = f"; but a shard has fewer than {SPARING_MIN} replicas: it stops while one of their nodes is stopped"
-        parts.append("healthy" + (spare if found.can_spare_a_node else few))
-    return [*parts, *found.problems]
+        few = (
+            f", but a shard has fewer than {FAULT_TOLERANT_REPLICAS_MIN} replicas and is unavailable "
+            "while one of them is stopped"
+        )
+        parts.append("healthy" + (spare if report.can_spare_a_node else few))
+    return [*parts, *report.problems]

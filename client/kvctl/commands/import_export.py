@@ -1,6 +1,6 @@
-"""`kvctl export | import`: keys as lines of JSON, in files or pipes.
+"""The `kvctl export` and `kvctl import` commands, which copy keys to and from JSON Lines.
 
-Owns how they come and go; the lines themselves are `kvctl.formats.jsonl`.
+`kvctl.formats.jsonl` defines the format.
 """
 
 from __future__ import annotations
@@ -23,123 +23,148 @@ from kvctl.formats.etcd_import import lines_of_etcd
 from kvctl.formats.jsonl import InvalidLine, Item, Lines, encoded, is_coordination_key
 from kvctl.remote.store import failure_of, open_client
 
-WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
+SNAPSHOT_REQUIREMENTS = {"PERMISSION_DENIED": "a role that can read all keys"} | dict.fromkeys(
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
 )
 TTL_S_MIN = 0.1
 PART_KEYS = 1_000
 PART_SIZE_BYTES = 8 * 1024 * 1024
-"""After each of these it is certain that they are written, also if somebody interrupts the next ones."""
+"""The limits of one import batch. An interrupted import can resume after the last complete batch."""
 
 
 @command(app, "export", panel=KEYS, timeout=OperationTimeout)
 def export(
-    call: Context,
+    context: Context,
     prefix: Annotated[
-        str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it; '' for all.")
+        str, typer.Argument(metavar="[PREFIX]", help="Export only keys with this prefix ('' for all keys).")
     ] = "",
-    file: Annotated[str, typer.Argument(metavar="[FILE]", help="Where to; - is standard output.")] = "-",
-    hold_ms: Annotated[
-        int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")
+    file: Annotated[str, typer.Argument(metavar="[FILE]", help="Output file; - is standard output.")] = "-",
+    pause_ms: Annotated[
+        int,
+        typer.Option(
+            "--pause-ms",
+            min=1,
+            max=300,
+            help="Maximum time in milliseconds to pause commits for the snapshot.",
+        ),
     ] = 50,
 ) -> Result:
-    """Write keys and their values as lines of JSON, one a key, in byte order.
+    """Export keys and values as JSON Lines, sorted by key.
 
-    They are of one moment, as in a backup. Keys of leases, locks and barriers are left out and counted. FILE
-    appears when all of it is written. kvctl import reads it.
+    The export is a consistent snapshot if you can read all keys. Keys of leases, locks and barriers are
+    skipped and counted. FILE appears only when it is complete. Use kvctl import to load it.
     """
     file = output_name(file)
-    items = _items(call, call.encoding.decode(prefix, "PREFIX"), hold_ms)
-    left_out = 0
-    with writing(file) as target, closing(items), pace("Exporting", "key", call.as_json) as done:
+    items = _items(context, context.encoding.decode(prefix, "PREFIX"), pause_ms)
+    skipped = 0
+    with writing(file) as target, closing(items), pace("Exporting", "key", context.as_json) as progress:
         for item, lease in items:
             if lease or is_coordination_key(item.key):
-                left_out += 1
+                skipped += 1
             else:
                 target.write(encoded(*item))
-                done.reach(done.number + 1)
-    said = [f"left out: {count_text(left_out, 'key')} of leases, locks or barriers"] if left_out else []
+                progress.reach(progress.number + 1)
+    messages = [f"skipped {count_text(skipped, 'key')} of leases, locks or barriers"] if skipped else []
     if file != "-":
-        return Result({"keys": done.number, "left_out": left_out, "file": file}, [*said, f"exported  {done}"])
-    if prefix and not done.number and not left_out:
         return Result(
-            parts=[Notice(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")]
+            {"keys": progress.number, "skipped": skipped, "file": file}, [*messages, f"exported  {progress}"]
         )
-    return Result(parts=[*map(Notice, said), Notice(f"exported  {done}", aside=True)])
+    if prefix and not progress.number and not skipped:
+        return Result(
+            parts=[
+                Notice(
+                    f"no key has the prefix '{prefix}'; to export all keys to a file, "
+                    "run kvctl export '' FILE"
+                )
+            ]
+        )
+    return Result(parts=[*map(Notice, messages), Notice(f"exported  {progress}", aside=True)])
 
 
-def _items(call: Context, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int], None, None]:
-    """Yield the keys in order, each with its lease or 0."""
+def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[Item, int], None, None]:
+    """Yield the items in key order, each with its lease id or 0."""
     from kvctl.remote.backup_stream import BackupStream
 
     try:
-        cut = BackupStream(call, prefix, hold_ms=hold_ms)
+        stream = BackupStream(context, prefix, hold_ms=pause_ms)
     except CliError as failure:
-        if failure.reason not in WITHOUT_CUT:
+        if failure.reason not in SNAPSHOT_REQUIREMENTS:
             raise
-        with open_client(call) as client:
+        with open_client(context) as client:
             yield from (
-                (Item(one.key, one.value, one.ttl), one.lease or 0) for one in client.range(prefix=prefix)
+                (Item(item.key, item.value, item.ttl), item.lease or 0)
+                for item in client.range(prefix=prefix)
             )
-        note(f"read page by page, and so not of one moment: that takes {WITHOUT_CUT[failure.reason]}")
+        note(
+            "the export was read page by page and is not a consistent snapshot, "
+            f"which requires {SNAPSHOT_REQUIREMENTS[failure.reason]}"
+        )
         return
 
     def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
-        for chunk in cut.of_shard(shard):
+        for chunk in stream.of_shard(shard):
             items = map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
             yield from zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
 
-    with cut:
-        yield from heapq.merge(*map(of_shard, cut.shards))
+    with stream:
+        yield from heapq.merge(*map(of_shard, stream.shards))
 
 
 @command(app, "import", panel=KEYS, timeout=OperationTimeout)
 def import_(
-    call: Context,
+    context: Context,
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")
+        str,
+        typer.Argument(metavar="FILE", help="File in the format of kvctl export; - reads standard input."),
     ],
     from_line: Annotated[
-        int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")
+        int, typer.Option("--from-line", min=1, metavar="N", help="Resume at this line. The first line is 1.")
     ] = 1,
     etcd: Annotated[
-        bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")
+        bool,
+        typer.Option("--etcd", help="Read the output of etcdctl get -w json. Each key counts as one line."),
     ] = False,
     keep_ttl: Annotated[
-        bool, typer.Option("--keep-ttl", help="Keys that exist keep their TTL or lease.")
+        bool, typer.Option("--keep-ttl", help="Keep the TTL or lease of existing keys.")
     ] = False,
 ) -> Result:
-    """Write the keys of a file, a line of JSON for each. Keys that exist are written over; the last line of a key wins.
+    """Import keys and values from JSON Lines.
 
-    It stops at a line that is wrong, or cannot be written, and names it. Everything before that line is written then.
+    Existing keys are overwritten. If a key appears more than once, its last line wins. The import stops at
+    the first line that is invalid or cannot be written, and reports its number. All earlier lines have been
+    written by then.
     """
     from kvclient import KvError
 
-    with reading(file) as source, open_client(call) as client, pace("Importing", "key", call.as_json) as done:
+    with (
+        reading(file) as source,
+        open_client(context) as client,
+        pace("Importing", "key", context.as_json) as progress,
+    ):
         lines = Lines(lines_of_etcd(source) if etcd else source)
         lines.skip(from_line - 1)
         if lines.number < from_line - 1:
-            raise usage(f"there is no line {from_line}: that was all after line {lines.number}")
+            raise usage(f"cannot start at line {from_line}: the input ends at line {lines.number}")
         items = iter(lines)
         try:
-            while written := client.put_many(_next_part(items), keep_ttl=keep_ttl):
+            while written := client.put_many(_next_batch(items), keep_ttl=keep_ttl):
                 lines.settle()
-                done.reach(done.number + written)
-        except InvalidLine as wrong:
-            raise _stopped(usage(f"line {lines.number} {wrong}"), lines.number) from None
+                progress.reach(progress.number + written)
+        except InvalidLine as error:
+            raise _with_resume_hint(usage(f"line {lines.number} {error}"), lines.number) from None
         except KvError as error:
             line = lines.line_of(error.position or 0)
-            failure = failure_of(error, call)
+            failure = failure_of(error, context)
             failure.message = f"line {line}: {failure.message}"
-            raise _stopped(failure, line) from None
-        except BaseException:  # Ctrl-C, or a file that cannot be read further.
-            note(_going_on(lines.settled + 1))
+            raise _with_resume_hint(failure, line) from None
+        except BaseException:  # Ctrl-C, or an error while reading the file.
+            note(_resume_hint(lines.settled + 1))
             raise
-    said = [f"left out: {count_text(lines.left_out, 'key')} of locks or barriers"] if lines.left_out else []
-    return Result({"keys": done.number, "left_out": lines.left_out}, [*said, f"imported  {done}"])
+    messages = [f"skipped {count_text(lines.left_out, 'key')} of locks or barriers"] if lines.left_out else []
+    return Result({"keys": progress.number, "skipped": lines.left_out}, [*messages, f"imported  {progress}"])
 
 
-def _next_part(items: Iterator[Item]) -> Iterator[Item]:
+def _next_batch(items: Iterator[Item]) -> Iterator[Item]:
     """Yield the items of the next `put_many` call, with each TTL raised to the minimum."""
     size_bytes = 0
     for key, value, ttl in islice(items, PART_KEYS):
@@ -149,13 +174,16 @@ def _next_part(items: Iterator[Item]) -> Iterator[Item]:
             return
 
 
-def _stopped(failure: CliError, line: int) -> CliError:
-    """The same failure, with where to go on. (To write a key again whose outcome is unknown does no harm here.)"""
+def _with_resume_hint(failure: CliError, line: int) -> CliError:
+    """Add the line to resume at to `failure`.
+
+    The usual hint for an unknown outcome is dropped, because importing a key again is harmless.
+    """
     advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
-    failure.hint = "; ".join(filter(None, (advice, _going_on(line))))
+    failure.hint = "; ".join(filter(None, (advice, _resume_hint(line))))
     failure.metadata = {**failure.metadata, "from_line": str(line)}
     return failure
 
 
-def _going_on(line: int) -> str:
-    return f"everything before line {line} is written; to go on there: --from-line {line}"
+def _resume_hint(line: int) -> str:
+    return f"all lines before line {line} were imported; resume with --from-line {line}"

@@ -1,6 +1,6 @@
-"""`kvctl locate | members | topology | transfer | superseded | events`: the cluster as operators see it.
+"""Commands that inspect the cluster or move leadership.
 
-Owns how `kvapi.v1.Cluster`'s answers look. Keys and values are `kvctl.commands.keys`.
+These are `kvctl locate`, `liveness`, `topology`, `transfer-leader`, `superseded` and `events`.
 """
 
 from __future__ import annotations
@@ -20,149 +20,148 @@ if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
     from kvctl.remote.admin import Admin
 
-KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="The key.")]
+KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="Key to locate.")]
 
 
-def _lead_first(admin: Admin, shape: cluster_pb2.TopologyResponse, shard: int) -> None:
-    """Ask a shard's leader first from now on, then its other replicas; an unknown shard: whoever is there."""
-    addresses = {member.name: member.address for member in shape.members}
-    place = next((place for place in shape.shards if place.shard == shard), None)
-    if place is not None:
-        names = sorted(place.replicas, key=lambda name: name != place.leader)
+def _prefer_leader(admin: Admin, shard_map: cluster_pb2.TopologyResponse, shard: int) -> None:
+    """Make `admin` try a shard's leader first, then its other replicas. Do nothing for an unknown shard."""
+    addresses = {member.name: member.address for member in shard_map.members}
+    placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
+    if placement is not None:
+        names = sorted(placement.replicas, key=lambda name: name != placement.leader)
         admin.endpoints = [addresses[name] for name in names if name in addresses] or admin.endpoints
 
 
 @command(app, "locate", takes_bytes=True, panel=CLUSTER)
-def locate(call: Context, key: KeyArgument) -> Result:
-    """Show where a key lives: its shard, the shard's leader, the replicas."""
+def locate(context: Context, key: KeyArgument) -> Result:
+    """Show the shard that holds a key, with its leader and replicas."""
     from kvapi.v1 import cluster_pb2
 
-    request = cluster_pb2.LocateRequest(key=call.encoding.decode(key, "KEY"))
-    with call.admin() as admin:
-        _, answer = admin.any(lambda stub, timeout_s: stub.Locate(request, timeout=timeout_s))
-    shown = call.encoding.encode(request.key)
-    rows = [[shown, answer.shard, answer.leader or "none", ", ".join(answer.replicas), answer.epoch]]
+    request = cluster_pb2.LocateRequest(key=context.encoding.decode(key, "KEY"))
+    with context.admin() as admin:
+        _, response = admin.any(lambda stub, timeout_s: stub.Locate(request, timeout=timeout_s))
+    shown = context.encoding.encode(request.key)
+    rows = [[shown, response.shard, response.leader or "none", ", ".join(response.replicas), response.epoch]]
     headers = ["key", "shard", "leader", "replicas", "epoch"]
     table = Table(headers, rows, right="shard epoch", wide="epoch", data="key")
-    return Result(call.encoding.json_field("key", request.key) | as_plain(answer), [table])
+    return Result(context.encoding.json_field("key", request.key) | as_plain(response), [table])
 
 
-@command(app, "members", panel=CLUSTER)
-def members(call: Context) -> Result:
-    """Show the members, as one node sees them."""
+@command(app, "liveness", panel=CLUSTER)
+def liveness(context: Context) -> Result:
+    """Show the state of each member, according to one node's failure detector."""
     from kvapi.v1 import message_pb2
 
-    with call.admin() as admin:
-        address, answer = admin.members()
+    with context.admin() as admin:
+        address, response = admin.members()
     rows = [
         [
-            *(
-                member.name,
-                member.address,
-                enum_name(message_pb2.NodeState, member.state),
-                member.incarnation,
-            ),
-            *(f"{member.phi:.2f}", duration_text(member.last_heard_ms / 1000), member.uid),
+            member.name,
+            member.address,
+            enum_name(message_pb2.NodeState, member.state),
+            member.incarnation,
+            f"{member.phi:.2f}",
+            duration_text(member.last_heard_ms / 1000),
+            member.uid,
         ]
-        for member in answer.members
+        for member in response.members
     ]
     headers = ["node", "address", "state", "incarnation", "phi", "last heard", "uid"]
-    title = f"As {address} sees it, epoch {answer.epoch}"
+    title = f"As seen by {address}, epoch {response.epoch}"
     table = Table(headers, rows, title, right="incarnation phi last heard", wide="uid")
-    return Result({"as_seen_by": address, **as_plain(answer)}, [table])
+    return Result({"as_seen_by": address, **as_plain(response)}, [table])
 
 
 @command(app, "topology", panel=CLUSTER)
-def topology(call: Context) -> Result:
+def topology(context: Context) -> Result:
     """Show the shard map: each shard's leader, term and replicas."""
-    with call.admin() as admin:
-        answer = admin.topology()
+    with context.admin() as admin:
+        response = admin.topology()
     rows = [
         [shard.shard, shard.leader or "none", shard.term, ", ".join(shard.replicas)]
-        for shard in sorted(answer.shards, key=lambda shard: shard.shard)
+        for shard in sorted(response.shards, key=lambda shard: shard.shard)
     ]
-    title = f"Cluster {answer.cluster_id}, epoch {answer.epoch}, hash {answer.key_hash}"
+    title = f"Cluster {response.cluster_id}, epoch {response.epoch}, hash {response.key_hash}"
     return Result(
-        as_plain(answer), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")]
+        as_plain(response), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")]
     )
 
 
-@command(app, "transfer", panel=CLUSTER)
-def transfer(
-    call: Context,
+@command(app, "transfer-leader", panel=CLUSTER)
+def transfer_leader(
+    context: Context,
     shard: Annotated[
-        int, typer.Argument(min=0, metavar="SHARD", help="The shard.", autocompletion=complete_shard)
+        int, typer.Argument(min=0, metavar="SHARD", help="Shard number.", autocompletion=complete_shard)
     ],
     to: Annotated[
         str,
         typer.Argument(
             metavar="[NODE]",
-            help="The new leader; default: the most advanced follower.",
+            help="New leader (default: the most up-to-date follower).",
             autocompletion=complete_node,
         ),
     ] = "",
 ) -> Result:
-    """Hand a shard's leadership to another node."""
+    """Transfer a shard's leadership to another node."""
     from kvapi.v1 import cluster_pb2
 
     request = cluster_pb2.TransferLeadershipRequest(shard=shard, to=to)
-    with call.admin() as admin:
-        shape = admin.topology()
-        _lead_first(admin, shape, shard)  # only the leader can hand it over
-        place = next((place for place in shape.shards if place.shard == shard), None)
-        leads_already = place is not None and to != "" and place.leader == to
-        _, answer = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
-    leads_already = leads_already and answer.leader == to
-    text = f"{answer.leader} leads shard {shard} in term {answer.term}"
-    if leads_already:
-        text = f"{answer.leader} leads it already: shard {shard}, term {answer.term}"
-    return Result({"shard": shard, **as_plain(answer), "led_already": leads_already}, [text])
+    with context.admin() as admin:
+        shard_map = admin.topology()
+        _prefer_leader(admin, shard_map, shard)  # Only the leader can transfer leadership.
+        placement = next((placement for placement in shard_map.shards if placement.shard == shard), None)
+        already_leader = placement is not None and to != "" and placement.leader == to
+        _, response = admin.any(lambda stub, timeout_s: stub.TransferLeadership(request, timeout=timeout_s))
+    already_leader = already_leader and response.leader == to
+    text = f"{response.leader} leads shard {shard} in term {response.term}"
+    if already_leader:
+        text = f"{response.leader} already leads shard {shard} in term {response.term}"
+    return Result({"shard": shard, **as_plain(response), "already_leader": already_leader}, [text])
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(
-    call: Context,
+    context: Context,
     shard: Annotated[
-        int | None, typer.Option("--shard", min=0, help="Only this shard.", autocompletion=complete_shard)
+        int | None,
+        typer.Option("--shard", min=0, help="Show only this shard.", autocompletion=complete_shard),
     ] = None,
     limit: LimitOption = 100,
 ) -> Result:
-    """List eventual writes that took no effect: which, why, and what won."""
+    """List the eventual writes that had no effect, with the reason and the write that superseded each."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 
     total = 0
     writes = []
-    with call.admin() as admin:
-        shape = admin.topology()
-        if shard is not None and shard >= len(shape.shards):
-            raise usage(f"there is no shard {shard}", f"the shards are 0 to {len(shape.shards) - 1}")
-        for place in shape.shards:
-            if shard is not None and place.shard != shard:
+    with context.admin() as admin:
+        shard_map = admin.topology()
+        if shard is not None and shard >= len(shard_map.shards):
+            raise usage(f"there is no shard {shard}", f"the shards are 0 to {len(shard_map.shards) - 1}")
+        for placement in shard_map.shards:
+            if shard is not None and placement.shard != shard:
                 continue
-            _lead_first(
-                admin, shape, place.shard
-            )  # each shard at its leader: nothing counts twice, the latest is there
-            request = cluster_pb2.SupersededRequest(shard=place.shard, limit=limit)
-            _, answer = admin.any(
+            # Query one replica per shard to avoid duplicates. The leader has the latest records.
+            _prefer_leader(admin, shard_map, placement.shard)
+            request = cluster_pb2.SupersededRequest(shard=placement.shard, limit=limit)
+            _, response = admin.any(
                 lambda stub, timeout_s, request=request: stub.Superseded(request, timeout=timeout_s)  # type: ignore[misc]
             )
-            total += answer.total
-            writes += answer.writes
+            total += response.total
+            writes += response.writes
     writes = sorted(writes, key=lambda write: -write.hlc)[:limit]
-    plain = [
-        call.encoding.json_field("key", write.key) | as_plain(write) | {"time": hlc_time(write.hlc)}
+    data = [
+        context.encoding.json_field("key", write.key) | as_plain(write) | {"time": hlc_time(write.hlc)}
         for write in writes
     ]
     rows = [
         [
-            *(
-                hlc_time(write.hlc),
-                write.shard,
-                call.encoding.encode(write.key),
-                write.operation_id,
-                write.revision,
-            ),
-            *(enum_name(kv_pb2.SupersededReason, write.reason), write.superseded_by or "unknown"),
+            hlc_time(write.hlc),
+            write.shard,
+            context.encoding.encode(write.key),
+            write.operation_id,
+            write.revision,
+            enum_name(kv_pb2.SupersededReason, write.reason),
+            write.superseded_by or "unknown",
         ]
         for write in writes
     ]
@@ -171,45 +170,53 @@ def superseded(
     right = "shard revision superseded by"
     wide = "shard operation revision"
     return Result(
-        {"total": total, "writes": plain}, [Table(headers, rows, title, right=right, wide=wide, data="key")]
+        {"total": total, "writes": data}, [Table(headers, rows, title, right=right, wide=wide, data="key")]
     )
 
 
 @command(app, "events", panel=CLUSTER)
 def events(
-    call: Context,
+    context: Context,
     node: Annotated[
-        str, typer.Option("--node", help="Only of this node.", autocompletion=complete_node)
+        str,
+        typer.Option(
+            "--node", help="Show only the state changes of this node.", autocompletion=complete_node
+        ),
     ] = "",
     limit: LimitOption = 100,
 ) -> Result:
-    """Show who changed state, when and why: the failure detectors' durable records."""
+    """Show the node state changes that the failure detectors have recorded, newest first."""
     from kvapi.v1 import cluster_pb2, message_pb2
 
     request = cluster_pb2.EventsRequest(node=node, limit=limit)
-    with call.admin() as admin:
-        answers = admin.every(lambda stub, timeout_s: stub.Events.future(request, timeout=timeout_s))
-    check_name("node", node, [member.name for member in answers])
-    for member, answer in answers.items():
-        if isinstance(answer, CliError):
-            note(f"without {member.name}'s own record: {answer.message}")
+    with context.admin() as admin:
+        responses = admin.every(lambda stub, timeout_s: stub.Events.future(request, timeout=timeout_s))
+    check_name("node", node, [member.name for member in responses])
+    for member, response in responses.items():
+        if isinstance(response, CliError):
+            note(f"the events recorded by {member.name} are missing: {response.message}")
     seen = [
         (event, member.name)
-        for member, answer in answers.items()
-        if not isinstance(answer, CliError)
-        for event in answer.events
+        for member, response in responses.items()
+        if not isinstance(response, CliError)
+        for event in response.events
     ]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
-    plain = [
+    data = [
         {"observer": observer, "time": time_text(event.at_ms), **as_plain(event)} for event, observer in seen
     ]
     state = message_pb2.NodeState
     rows = [
         [
-            *(time_text(event.at_ms), event.node, enum_name(state, getattr(event, "from"))),
-            *(enum_name(state, event.to), observer, event.incarnation, event.why),
+            time_text(event.at_ms),
+            event.node,
+            enum_name(state, getattr(event, "from")),
+            enum_name(state, event.to),
+            observer,
+            event.incarnation,
+            event.why,
         ]
         for event, observer in seen
     ]
-    headers = ["when", "node", "from", "to", "seen by", "incarnation", "why"]
-    return Result({"events": plain}, [Table(headers, rows, right="incarnation", wide="from incarnation")])
+    headers = ["time", "node", "from", "to", "seen by", "incarnation", "reason"]
+    return Result({"events": data}, [Table(headers, rows, right="incarnation", wide="from incarnation")])

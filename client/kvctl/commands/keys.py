@@ -1,6 +1,6 @@
-"""`kvctl put | get | del | cas | incr | range | operation`: keys and values, through the SDK's blocking client.
+"""The key-value commands: `kvctl put`, `get`, `del`, `cas`, `incr`, `range` and `write-status`.
 
-Owns how results look. Values go to standard output alone; what else there is to say of them, to people at a terminal.
+Only results go to standard output. Details on how a request was served go to standard error, on a terminal.
 """
 
 from __future__ import annotations
@@ -35,40 +35,49 @@ SETTLE_POLL_S = 0.05
 
 
 KeyArgument = Annotated[
-    str, typer.Argument(metavar="KEY", help="1 to 400 bytes; a {tag} inside decides the shard.")
+    str, typer.Argument(metavar="KEY", help="Key of 1 to 400 bytes. A {tag} in the key determines its shard.")
 ]
 ValueArgument = Annotated[
-    str, typer.Argument(metavar="VALUE", help="At most 1 MiB; - reads standard input, as it is.")
+    str,
+    typer.Argument(metavar="VALUE", help="Value of at most 1 MiB; - reads raw bytes from standard input."),
 ]
-WriteLevel = Annotated[WriteConsistency, typer.Option("--consistency", "-c", help="What the write demands.")]
-ReadLevel = Annotated[ReadConsistency, typer.Option("--consistency", "-c", help="What the read demands.")]
+WriteConsistencyOption = Annotated[
+    WriteConsistency, typer.Option("--consistency", "-c", help="Consistency level of the write.")
+]
+ReadConsistencyOption = Annotated[
+    ReadConsistency, typer.Option("--consistency", "-c", help="Consistency level of the read.")
+]
 AcksOption = Annotated[
     int | None,
     typer.Option(
-        "--acks", min=1, help="Eventual only: replicas that hold the write before the answer (default: 1)."
+        "--acks",
+        min=1,
+        help="For eventual writes, the number of replicas that must acknowledge (default: 1).",
     ),
 ]
 RevisionOption = Annotated[
     int | None,
     typer.Option(
-        "--if-revision", min=0, help="Only if the key has this revision; 0: only if it does not exist."
+        "--if-revision",
+        min=0,
+        help="Write only if the key has this revision; 0 means that it must not exist.",
     ),
 ]
 StalenessOption = Annotated[
     float | None,
     typer.Option(
-        "--max-staleness", min=0.001, metavar="SECONDS", help="Bounded only: the greatest staleness."
+        "--max-staleness", min=0.001, metavar="SECONDS", help="For bounded reads, the maximum staleness."
     ),
 ]
 TtlOption = Annotated[
-    float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="The key is deleted after so long.")
+    float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="Delete the key after this time.")
 ]
 KeepTtlOption = Annotated[
     bool | None,
     typer.Option(
         "--keep-ttl/--no-keep-ttl",
         help="Keep the key's TTL or lease; --ttl then applies only if it has none. "
-        "Default: keep in incr, and with --if-revision unless --ttl is given.",
+        "Default: on for incr, and with --if-revision unless --ttl is given.",
     ),
 ]
 SessionOption = Annotated[
@@ -76,14 +85,14 @@ SessionOption = Annotated[
     typer.Option(
         "--session",
         metavar="FILE",
-        help="Carry a session from call to call: its token is read from here and kept.",
+        help="File that stores the session token between commands, for read-your-writes.",
     ),
 ]
 
 
 @contextmanager
 def _session(client: Client, path: Path | None) -> Iterator[Client | Session]:
-    """The client itself, or a session of it that goes on where the file left off."""
+    """Yield the client, or a session whose token is loaded from and saved to `path`."""
     if path is None:
         yield client
         return
@@ -93,12 +102,12 @@ def _session(client: Client, path: Path | None) -> Iterator[Client | Session]:
         file.write(session.token)
 
 
-def _value(call: Context, text: str) -> bytes:
-    return read_input() if text == "-" else call.encoding.decode(text, "VALUE")
+def _value(context: Context, text: str) -> bytes:
+    return read_input() if text == "-" else context.encoding.decode(text, "VALUE")
 
 
-def _written(call: Context, key: bytes, result: Any, **more: Any) -> Result:
-    """The outcome of a put, a delete or an increment."""
+def _write_result(context: Context, key: bytes, result: Any, **more: Any) -> Result:
+    """Return the result of a put, delete or increment."""
     if result.operation_id:
         text = f"accepted  operation {result.operation_id}  acks {result.acks}"
     elif "number" in more:
@@ -108,7 +117,7 @@ def _written(call: Context, key: bytes, result: Any, **more: Any) -> Result:
     else:
         text = f"{'deleted' if 'found' in more else 'ok'}  revision {result.revision}"
     data = {
-        **call.encoding.json_field("key", key),
+        **context.encoding.json_field("key", key),
         **more,
         "revision": result.revision,
         "operation_id": result.operation_id,
@@ -120,20 +129,20 @@ def _written(call: Context, key: bytes, result: Any, **more: Any) -> Result:
 
 @command(app, "put", "set", takes_bytes=True, panel=KEYS)
 def put(
-    call: Context,
+    context: Context,
     key: KeyArgument,
     value: ValueArgument,
     ttl: TtlOption = None,
     keep_ttl: KeepTtlOption = None,
-    consistency: WriteLevel = WriteConsistency.STRONG,
+    consistency: WriteConsistencyOption = WriteConsistency.STRONG,
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
     session: SessionOption = None,
 ) -> Result:
     """Write a key."""
-    name = call.encoding.decode(key, "KEY")
-    data = _value(call, value)
-    with open_client(call) as client, _session(client, session) as target:
+    name = context.encoding.decode(key, "KEY")
+    data = _value(context, value)
+    with open_client(context) as client, _session(client, session) as target:
         result = target.put(
             name,
             data,
@@ -143,33 +152,38 @@ def put(
             acks=acks,
             if_revision=if_revision,
         )
-    return _written(call, name, result)
+    return _write_result(context, name, result)
 
 
 @command(app, "get", takes_bytes=True, panel=KEYS)
 def get(
-    call: Context,
+    context: Context,
     key: KeyArgument,
-    consistency: ReadLevel = ReadConsistency.STRONG,
+    consistency: ReadConsistencyOption = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
     session: SessionOption = None,
     raw: Annotated[
-        bool, typer.Option("--raw", "-r", help="The value's bytes and nothing else, no newline either.")
+        bool, typer.Option("--raw", "-r", help="Print the exact bytes of the value, without a newline.")
     ] = False,
 ) -> Result:
-    """Read a key: its value on standard output. Exit code 1 if it does not exist."""
-    name = call.encoding.decode(key, "KEY")
-    with open_client(call) as client, _session(client, session) as target:
-        answer = target.get_result(name, consistency=consistency.value, max_staleness=max_staleness)
-    found = answer.value
-    served = served_text(answer.served)
-    key_json = call.encoding.json_field("key", name)
-    served_data = served_json(answer.served)
+    """Read a key and print its value.
+
+    Exits with code 1 if the key does not exist.
+    """
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client, _session(client, session) as target:
+        response = target.get_result(name, consistency=consistency.value, max_staleness=max_staleness)
+    found = response.value
+    served = served_text(response.served)
+    key_json = context.encoding.json_field("key", name)
+    served_data = served_json(response.served)
     if found is None:
-        if call.as_json:
+        if context.as_json:
             return Result({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
         raise CliError(
-            ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})"
+            ExitCode.NOT_FOUND,
+            "NOT_FOUND",
+            f"key '{context.encoding.encode(name)}' does not exist ({served})",
         )
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
     left = (
@@ -179,164 +193,182 @@ def get(
     )
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Result(
-        {**key_json, "found": True, **item_json(call, name, found), "served": served_data},
-        [found.value if raw else call.encoding.alone(found.value), Notice(remark, aside=True)],
+        {**key_json, "found": True, **item_json(context, name, found), "served": served_data},
+        [found.value if raw else context.encoding.alone(found.value), Notice(remark, aside=True)],
     )
 
 
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)
 def delete(
-    call: Context,
+    context: Context,
     key: Annotated[
-        str, typer.Argument(metavar="[KEY]", help="The key; or give --prefix.", show_default=False)
+        str,
+        typer.Argument(metavar="[KEY]", help="Key to delete, unless --prefix is given.", show_default=False),
     ] = "",
-    prefix: Annotated[
-        str | None, typer.Option("--prefix", help="Delete all keys that begin with it.")
-    ] = None,
+    prefix: Annotated[str | None, typer.Option("--prefix", help="Delete all keys with this prefix.")] = None,
     yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="With --prefix: do not ask. Scripts need it.")
+        bool, typer.Option("--yes", "-y", help="With --prefix, skip the confirmation. Required in scripts.")
     ] = False,
-    consistency: WriteLevel = WriteConsistency.STRONG,
+    consistency: WriteConsistencyOption = WriteConsistency.STRONG,
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
     session: SessionOption = None,
 ) -> Result:
-    """Delete a key, or all keys with a prefix. Deleting a key that does not exist succeeds.
+    """Delete a key, or all keys with a prefix.
 
-    With --prefix it first shows which keys would go, and asks. --timeout is for each request then.
+    Deleting a key that does not exist succeeds. With --prefix, the command previews the keys and asks for
+    confirmation, and --timeout applies to each request.
     """
     if prefix is not None:
         if key or acks or if_revision is not None or session or consistency is not WriteConsistency.STRONG:
-            raise usage("--prefix goes only with --yes", "for example kvctl del --prefix user/")
-        return _delete_all(call, call.encoding.decode(prefix, "--prefix"), yes)
+            raise usage(
+                "--prefix cannot be combined with KEY, --acks, --consistency, --if-revision or --session",
+                "for example kvctl del --prefix user/",
+            )
+        return _delete_all(context, context.encoding.decode(prefix, "--prefix"), yes)
     if not key:
-        raise usage("give a KEY or --prefix", "kvctl del KEY; kvctl del --prefix PREFIX")
-    name = call.encoding.decode(key, "KEY")
-    with open_client(call) as client, _session(client, session) as target:
+        raise usage("either KEY or --prefix is required", "kvctl del KEY; kvctl del --prefix PREFIX")
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client, _session(client, session) as target:
         result = target.delete(name, consistency=consistency.value, acks=acks, if_revision=if_revision)
-    return _written(call, name, result, found=result.found)
+    return _write_result(context, name, result, found=result.found)
 
 
-def _delete_all(call: Context, prefix: bytes, yes: bool) -> Result:
-    """Delete all keys with a prefix, if that is what the caller means."""
+def _delete_all(context: Context, prefix: bytes, yes: bool) -> Result:
+    """Delete all keys with a prefix, after confirmation unless `yes` is set."""
     if yes and not prefix:
         raise usage(
-            "--prefix is empty, which means every key, and --yes would not ask",
-            "say it at a terminal, without --yes",
+            "an empty --prefix matches every key, so --yes is not allowed",
+            "to delete all keys, run the command on a terminal without --yes",
         )
-    plain = call.encoding.json_field("prefix", prefix)
-    shown = call.encoding.encode(prefix)
-    with open_client(call) as client:
+    prefix_json = context.encoding.json_field("prefix", prefix)
+    shown = context.encoding.encode(prefix)
+    with open_client(context) as client:
         count = client.count(prefix=prefix)
         if count and not yes:
-            which = f"{count_text(count, 'key')} with the prefix '{shown}': {keys_text(client, prefix, count, call.encoding)}"
+            preview = keys_text(client, prefix, count, context.encoding)
+            summary = f"{count_text(count, 'key')} with the prefix '{shown}': {preview}"
             if not (sys.stdin and sys.stdin.isatty()):
-                raise usage(f"this would delete {which}", "nothing was deleted; to do it: --yes")
-            note(which)
+                raise usage(f"this would delete {summary}", "nothing was deleted; pass --yes to confirm")
+            note(summary)
             if not typer.confirm("Delete them?", err=True):
-                return Result({**plain, "deleted": 0}, ["nothing was deleted"])
-        with pace("Deleting", "key", call.as_json) as done:
+                return Result({**prefix_json, "deleted": 0}, ["nothing was deleted"])
+        with pace("Deleting", "key", context.as_json) as progress:
             for deleted in delete_all(client, prefix):
-                done.reach(deleted, count)
+                progress.reach(deleted, count)
     return Result(
-        {**plain, "deleted": done.number}, [f"deleted  {done}" if done.number else "there were none"]
+        {**prefix_json, "deleted": progress.number},
+        [f"deleted  {progress}" if progress.number else "no key has this prefix"],
     )
 
 
 @command(app, "cas", takes_bytes=True, panel=KEYS)
 def cas(
-    call: Context,
+    context: Context,
     key: KeyArgument,
     value: ValueArgument,
     if_revision: RevisionOption = None,
-    absent: Annotated[bool, typer.Option("--absent", help="Only if the key does not exist.")] = False,
+    absent: Annotated[bool, typer.Option("--absent", help="Write only if the key does not exist.")] = False,
     ttl: TtlOption = None,
     keep_ttl: KeepTtlOption = None,
 ) -> Result:
-    """Compare and set: write a key only if its revision is the expected one. Exit code 3 if it is not."""
+    """Compare and set: write a key only if it has the expected revision.
+
+    Exits with code 3 if the comparison fails.
+    """
     if absent is (if_revision is not None):
         raise usage(
-            "give exactly one of --if-revision and --absent", "kvctl get KEY -o json shows the revision"
+            "exactly one of --if-revision and --absent is required",
+            "kvctl get KEY -o json shows the revision",
         )
-    name = call.encoding.decode(key, "KEY")
-    data = _value(call, value)
+    name = context.encoding.decode(key, "KEY")
+    data = _value(context, value)
     try:
-        with open_client(call) as client:
+        with open_client(context) as client:
             result = client.put(
                 name, data, ttl=ttl, keep_ttl=keep_ttl, if_revision=0 if absent else if_revision
             )
     except CliError as failure:
         if absent and failure.reason == "COMPARE_FAILED":
             revision = failure.metadata.get("revision", "unknown")
-            failure.message = f"key '{call.encoding.encode(name)}' already exists (revision {revision})"
-            failure.hint = f"write over that: --if-revision {revision}"
+            failure.message = f"key '{context.encoding.encode(name)}' already exists (revision {revision})"
+            failure.hint = f"to overwrite it, pass --if-revision {revision}"
         raise
-    return _written(call, name, result)
+    return _write_result(context, name, result)
 
 
 @command(app, "incr", "increment", takes_bytes=True, panel=KEYS)
 def incr(
-    call: Context,
+    context: Context,
     key: KeyArgument,
     by: Annotated[
-        int, typer.Argument(metavar="[BY]", help="What to add; -1 takes one away.", show_default=False)
+        int,
+        typer.Argument(
+            metavar="[BY]", help="Amount to add; a negative amount subtracts.", show_default=False
+        ),
     ] = 1,
-    low: Annotated[int | None, typer.Option("--min", help="Add only if the sum is not below this.")] = None,
-    high: Annotated[int | None, typer.Option("--max", help="Add only if the sum is not above this.")] = None,
+    low: Annotated[
+        int | None, typer.Option("--min", help="Fail if the sum would be below this value.")
+    ] = None,
+    high: Annotated[
+        int | None, typer.Option("--max", help="Fail if the sum would be above this value.")
+    ] = None,
     ttl: TtlOption = None,
     keep_ttl: KeepTtlOption = None,
-    consistency: WriteLevel = WriteConsistency.STRONG,
+    consistency: WriteConsistencyOption = WriteConsistency.STRONG,
     acks: AcksOption = None,
 ) -> Result:
-    """Add 1, or BY, to the number that a key holds, and print the sum. A key that does not exist counts as 0.
+    """Add 1 or BY to the integer in a key, and print the sum.
 
-    Exit code 3 if a bound is in the way: nothing is added then. A key that expires already keeps its time.
+    A missing key counts as 0. An existing TTL is kept by default. If the sum would be out of bounds, nothing
+    is written and the exit code is 3.
     """
-    name = call.encoding.decode(key, "KEY")
-    with open_client(call) as client:
+    name = context.encoding.decode(key, "KEY")
+    with open_client(context) as client:
         result = client.increment(
             name, by, min=low, max=high, ttl=ttl, keep_ttl=keep_ttl, consistency=consistency.value, acks=acks
         )
     if result.out_of_bounds:
-        raise _out_of_bounds(f"key '{call.encoding.encode(name)}'", result.value or 0, by, low, high)
-    return _written(call, name, result, number=result.value)
+        raise _out_of_bounds(f"key '{context.encoding.encode(name)}'", result.value or 0, by, low, high)
+    return _write_result(context, name, result, number=result.value)
 
 
 def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> CliError:
-    """Nothing was added; which bound was in the way."""
-    limit = "beyond the numbers that a key can hold"
-    hint = "they go from -2^63 to 2^63 - 1"
+    """Return the error for an increment that would exceed a bound."""
+    limit = "outside the 64-bit integer range"
+    hint = "values range from -2^63 to 2^63 - 1"
     if low is not None and number + by < low:
         limit = f"below {low}"
-        hint = "take less away, or give another --min"
+        hint = "subtract less, or lower --min"
     elif high is not None and number + by > high:
         limit = f"above {high}"
-        hint = "add less, or give another --max"
+        hint = "add less, or raise --max"
     message = f"{key} holds {number}; with {by:+} it would be {limit}, so nothing was added"
     return CliError(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, hint, {"number": str(number)})
 
 
 @command(app, "range", "ls", takes_bytes=True, panel=KEYS)
 def range_(
-    call: Context,
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it.")] = "",
+    context: Context,
+    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Read only keys with this prefix.")] = "",
     start: Annotated[str, typer.Option("--start", help="First key, inclusive.")] = "",
     end: Annotated[str, typer.Option("--end", help="Last key, exclusive.")] = "",
-    consistency: ReadLevel = ReadConsistency.STRONG,
+    consistency: ReadConsistencyOption = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
     limit: Annotated[
-        int, typer.Option("--limit", "-n", min=1, help="Show at most this many keys.")
+        int, typer.Option("--limit", "-n", min=1, help="Maximum number of keys to show.")
     ] = PAGE_LIMIT,
-    everything: Annotated[bool, typer.Option("--all", "-a", help="All keys, however many.")] = False,
-    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="From the last key to the first.")] = False,
-    keys_only: Annotated[bool, typer.Option("--keys-only", "-k", help="Without the values.")] = False,
-    count: Annotated[bool, typer.Option("--count", help="Only their number.")] = False,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Show all keys, ignoring --limit.")] = False,
+    reverse: Annotated[bool, typer.Option("--reverse", "-r", help="Sort in descending order.")] = False,
+    keys_only: Annotated[bool, typer.Option("--keys-only", "-k", help="Omit the values.")] = False,
+    count: Annotated[bool, typer.Option("--count", help="Print only the number of keys.")] = False,
     page: Annotated[
-        str, typer.Option("--page", metavar="TOKEN", help="Continue after the previous page.")
+        str,
+        typer.Option("--page", metavar="TOKEN", help="Continue from the page token of a previous command."),
     ] = "",
 ) -> Result:
-    """Read keys in byte order: those with a prefix, or between two keys."""
-    decode = call.encoding.decode
+    """List keys and values in byte order, by prefix or between two keys."""
+    decode = context.encoding.decode
     where: dict[str, Any] = {
         "prefix": decode(prefix, "PREFIX"),
         "start": decode(start, "--start"),
@@ -344,7 +376,7 @@ def range_(
         "consistency": consistency.value,
         "max_staleness": max_staleness,
     }
-    with open_client(call) as client:
+    with open_client(context) as client:
         if count:
             number = client.count(**where)
             return Result({"count": number}, [str(number)])
@@ -352,14 +384,14 @@ def range_(
         items: list[KeyValue] = []
         while True:
             size = PAGE_LIMIT_MAX if everything else min(PAGE_LIMIT_MAX, limit - len(items))
-            answer = client.range_page(
+            response = client.range_page(
                 **where, limit=size, page_token=token, reverse=reverse, keys_only=keys_only
             )
-            items += answer.items
-            token = answer.next_page_token
+            items += response.items
+            token = response.next_page_token
             if not token or (not everything and len(items) >= limit):
                 break
-    return _range_answer(call, items, token, keys_only)
+    return _range_result(context, items, token, keys_only)
 
 
 def _page_token(text: str) -> bytes:
@@ -371,47 +403,49 @@ def _page_token(text: str) -> bytes:
         ) from None
 
 
-def _range_answer(call: Context, items: list[KeyValue], token: bytes, keys_only: bool) -> Result:
-    encode = call.encoding.encode
+def _range_result(context: Context, items: list[KeyValue], token: bytes, keys_only: bool) -> Result:
+    encode = context.encoding.encode
     parts: list[Part]
     if keys_only:
         parts = [as_it_is("\n".join(encode(item.key) for item in items))] if items else []
     else:
         rows = [
             [
-                *(
-                    encode(item.key),
-                    encode(item.value),
-                    item.revision,
-                    item.version,
-                    "tentative" if item.tentative else "",
-                ),
-                *(size_text(len(item.value)), hlc_time(item.hlc)),
+                encode(item.key),
+                encode(item.value),
+                item.revision,
+                item.version,
+                "tentative" if item.tentative else "",
+                size_text(len(item.value)),
+                hlc_time(item.hlc),
             ]
             for item in items
         ]
         headers = ["key", "value", "revision", "version", "", "size", "written"]
         parts = [Table(headers, rows, right="revision version size", wide="size written", data="key value")]
     if token:
-        parts.append(Notice(f"there is more: --page {token.hex()} (or --all)"))
-    return Result({"items": items_json(call, items, keys_only=keys_only), "next_page": token.hex()}, parts)
+        parts.append(Notice(f"more keys follow: continue with --page {token.hex()}, or use --all"))
+    return Result({"items": items_json(context, items, keys_only=keys_only), "next_page": token.hex()}, parts)
 
 
-@command(app, "operation", takes_bytes=True, panel=KEYS)
-def operation(
-    call: Context,
+@command(app, "write-status", takes_bytes=True, panel=KEYS)
+def write_status(
+    context: Context,
     operation_id: Annotated[
-        str, typer.Argument(metavar="ID", help="The operation id that an eventual put or del returned.")
+        str, typer.Argument(metavar="ID", help="Operation id that an eventual write returned.")
     ],
     wait: Annotated[
-        bool, typer.Option("--wait", "-w", help="Wait until the write is in the log, or the time is up.")
+        bool, typer.Option("--wait", "-w", help="Wait until the write is committed or the timeout expires.")
     ] = False,
 ) -> Answers:
-    """Ask what became of an eventual write. Exit code 1 if nobody knows it, 4 if --wait runs out of time."""
+    """Show the status of an eventual write: pending, applied, superseded or settled.
+
+    Exits with code 1 if the write is unknown, and with code 4 if --wait times out.
+    """
     from kvclient import OperationState
 
-    deadline = time.monotonic() + call.timeout_s
-    with open_client(call) as client:
+    deadline = time.monotonic() + context.timeout_s
+    with open_client(context) as client:
         result = client.operation(operation_id)
         while (
             wait
@@ -421,29 +455,32 @@ def operation(
             time.sleep(SETTLE_POLL_S)
             result = client.operation(operation_id)
     is_known = result.state is not OperationState.UNKNOWN
-    if not is_known and not call.as_json:
+    if not is_known and not context.as_json:
         raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
-    why = ""
+    cause_text = ""
     if result.state is OperationState.SUPERSEDED:
-        winner = f"revision {result.superseded_by}" if result.superseded_by else "a write no longer known"
-        why = f"  by {winner} ({result.reason.name.lower().replace('_', ' ')})"
-    place = f"  revision {result.revision}" if result.revision else ""
+        winner = f"revision {result.superseded_by}" if result.superseded_by else "an unknown write"
+        cause_text = f"  by {winner} ({result.reason.name.lower().replace('_', ' ')})"
+    revision_text = f"  revision {result.revision}" if result.revision else ""
     data = {
         "operation_id": operation_id,
         "state": result.state.name,
         "revision": result.revision,
         "reason": result.reason.name,
         "superseded_by": result.superseded_by,
-        **call.encoding.json_field("key", result.key),
+        **context.encoding.json_field("key", result.key),
         "served": served_json(result.served),
     }
     parts: list[Part] = [
-        f"{result.state.name.lower()}{place}{why}",
+        f"{result.state.name.lower()}{revision_text}{cause_text}",
         Notice(served_text(result.served), aside=True),
     ]
     yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
     if wait and result.state is OperationState.PENDING:
         raise CliError(
-            ExitCode.UNAVAILABLE, "PENDING", f"operation {operation_id} still waits for its place in the log",
-            "its shard has no leader, or cannot hear the node that took the write: see kvctl topology",
-        )  # fmt: skip
+            ExitCode.UNAVAILABLE,
+            "PENDING",
+            f"operation {operation_id} is still pending",
+            "its shard has no leader, or the leader cannot reach the node that accepted the write; "
+            "see kvctl topology",
+        )

@@ -1,4 +1,4 @@
-"""`kvctl lease list | revoke`: the leases that applications hold."""
+"""The `kvctl lease list` and `kvctl lease revoke` commands."""
 
 from __future__ import annotations
 
@@ -16,52 +16,54 @@ from kvctl.remote.store import open_client
 
 KEYS_SHOWN = 3
 
-group = typer.Typer(
-    no_args_is_help=True, help="See the leases of applications and their locks, and end them."
-)
+group = typer.Typer(no_args_is_help=True, help="List and revoke leases, including those of locks.")
 app.add_typer(group, name="lease", rich_help_panel=KEYS)
 
 
 @command(group, "list", "ls", takes_bytes=True, timeout=OperationTimeout)
 def list_(
-    call: Context,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many.")] = 100,
+    context: Context,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, help="Maximum number of leases to show.")
+    ] = 100,
 ) -> Result:
-    """Show the leases that live, with what is left of their time, and their first keys."""
-    with open_client(call) as client:
+    """List the active leases with their remaining time and first keys."""
+    with open_client(context) as client:
         found = list(islice(client.leases(), limit + 1))
     data = []
     rows = []
-    for one in found[:limit]:
-        keys = [call.encoding.json_field("key", key) for key in one.keys]
-        data.append({"lease": str(one.id), "ttl_s": one.ttl, "left_s": one.left, "first_keys": keys})
-        shown = " ".join(map(call.encoding.encode, one.keys[:KEYS_SHOWN])) + " and more" * (
-            len(one.keys) > KEYS_SHOWN
+    for lease in found[:limit]:
+        keys = [context.encoding.json_field("key", key) for key in lease.keys]
+        data.append(
+            {"lease": str(lease.id), "ttl_s": lease.ttl, "ttl_remaining_s": lease.left, "first_keys": keys}
         )
-        rows.append([str(one.id), duration_text(one.ttl), duration_text(one.left), shown])
-    parts: list[Part] = [
-        Table(["lease", "ttl", "left", "keys"], rows, right="ttl left", data="keys") if rows else "no leases"
-    ]
+        shown = " ".join(map(context.encoding.encode, lease.keys[:KEYS_SHOWN])) + " and more" * (
+            len(lease.keys) > KEYS_SHOWN
+        )
+        rows.append([str(lease.id), duration_text(lease.ttl), duration_text(lease.left), shown])
+    table = Table(["lease", "ttl", "remaining", "keys"], rows, right="ttl remaining", data="keys")
+    parts: list[Part] = [table if rows else "no leases"]
     if len(found) > limit:
-        parts.append(Notice("there are more: give a greater --limit; kvctl stats counts them"))
+        parts.append(Notice("there are more leases: raise --limit, or see the total in kvctl stats"))
     return Result({"leases": data, "more": len(found) > limit}, parts)
 
 
 @command(group, "revoke")
 def revoke(
-    call: Context,
-    lease: Annotated[int, typer.Argument(metavar="LEASE", help="As kvctl lease list shows it.")],
+    context: Context,
+    lease: Annotated[int, typer.Argument(metavar="LEASE", help="Lease id, as shown by kvctl lease list.")],
 ) -> Result:
-    """End a lease, and delete its keys. Exit code 1 if it had ended.
+    """Revoke a lease and delete its keys.
 
-    Its holder hears of it only with its next renewal: until then a lock may have two holders. End the process first.
+    The holder notices only at its next renewal, so until then a lock may have two holders. Stop the holder's
+    process first. Exits with code 1 if the lease does not exist.
     """
-    with open_client(call) as client:
+    with open_client(context) as client:
         if not client.revoke(lease):
             raise CliError(
                 ExitCode.NOT_FOUND,
                 "NOT_FOUND",
-                f"lease {lease} has ended, or never was",
+                f"lease {lease} has expired or does not exist",
                 "see kvctl lease list",
             )
     return Result({"lease": str(lease), "revoked": True}, ["revoked"])

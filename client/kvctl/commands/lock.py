@@ -1,4 +1,4 @@
-"""`kvctl lock`: runs a command while it holds a lock, and no longer."""
+"""The `kvctl lock` command, which runs a program only while it holds a distributed lock."""
 
 from __future__ import annotations
 
@@ -16,57 +16,71 @@ from kvctl.cli.output import Result, note
 from kvctl.remote.store import open_client
 
 GRACE_S = 2.0
-"""Between SIGTERM and SIGKILL. The lease is longer by this and a second, so that the command is gone before the next begins."""
+"""The seconds between SIGTERM and SIGKILL.
+
+The lock delay is one second longer, so that the command has exited before the next holder starts.
+"""
 
 
 @command(app, "lock", panel=KEYS, timeout=OperationTimeout)
 def lock(
-    call: Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The lock.")],
-    words: Annotated[
-        list[str], typer.Argument(metavar="-- COMMAND...", help="What is run, with its arguments.")
+    context: Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the lock.")],
+    argv: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND...", help="Command to run, with its arguments.")
     ],
     ttl: Annotated[
-        float, typer.Option("--ttl", min=5, metavar="SECONDS", help="Lost when not renewed for so long.")
+        float,
+        typer.Option(
+            "--ttl", min=5, metavar="SECONDS", help="Time after which the lock is lost unless it is renewed."
+        ),
     ] = 15,
     wait: Annotated[
         float | None,
         typer.Option(
-            "--wait", "-w", min=0, metavar="SECONDS", help="Give up then; 0: at once (default: never)."
+            "--wait",
+            "-w",
+            min=0,
+            metavar="SECONDS",
+            help="Maximum time to wait for the lock; 0 fails immediately (default: no limit).",
         ),
     ] = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="So many may hold it at once.")] = 1,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, help="Number of clients that may hold the lock at once.")
+    ] = 1,
 ) -> Result:
-    """Run a command under a lock, and answer its exit code. It finds the fencing token in KVCTL_LOCK_TOKEN.
+    """Run a command while holding a lock, and exit with the command's exit code.
 
-    Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
+    The command receives the fencing token in KVCTL_LOCK_TOKEN. The exit code is 75 if the lock is not
+    acquired in time. If the lock is lost, the command and its descendants are terminated and the exit code is
+    76.
     """
     from kvclient import KvError
     from kvctl.locking.supervised_process import exit_like, guarded, inherited
 
-    path = shutil.which(words[0])
-    if path is None and os.sep in words[0] and os.path.exists(words[0]):
+    path = shutil.which(argv[0])
+    if path is None and os.sep in argv[0] and os.path.exists(argv[0]):
         raise CliError(
             ExitCode.NOT_EXECUTABLE,
             "NOT_EXECUTABLE",
-            f"{words[0]!r} is not an executable file",
-            "check its mode",
+            f"{argv[0]!r} is not an executable file",
+            "check the file's permissions",
         )
     if path is None:
-        hint = "for a line of the shell: kvctl lock NAME -- sh -c '...'"
+        hint = "to run a shell command, use kvctl lock NAME -- sh -c '...'"
         raise CliError(
-            ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint
+            ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {argv[0]!r} was not found", hint
         )
-    program = inherited(path, words)
+    program = inherited(path, argv)
     if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
         program.environment[b"KVCLIENT_CREDENTIALS"] = credentials
-    with open_client(call, waits_for_cluster=wait != 0) as client:
-        with suppress(
-            KvError
-        ):  # This is only a courtesy. Waiting for the lock reports any error that matters.
+    with open_client(context, waits_for_cluster=wait != 0) as client:
+        # This message is only informational. Acquiring the lock reports any error that matters.
+        with suppress(KvError):
             if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit, timeout=1)) >= limit:
                 note(
-                    f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}"
+                    f"{name} is held by "
+                    f"{', '.join(context.encoding.shorten(holder.value) for holder in holders)}"
                 )
         with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.token
@@ -74,6 +88,7 @@ def lock(
             if outcome.expired:
                 held.check()
                 raise by_reason(
-                    "LOCK_LOST", f"lock {name} was not renewed within {ttl:g} s, so the command was ended"
+                    "LOCK_LOST",
+                    f"lock {name} was not renewed within {ttl:g} s, so the command was terminated",
                 )
     exit_like(outcome.returncode)

@@ -1,6 +1,7 @@
-"""`kvctl node list | add | replace | drain | remove | copies | compact`: who belongs to the cluster.
+"""The `kvctl node` commands, which list and change the cluster's membership.
 
-Owns how a change of members looks. What is allowed, and what moves where, the cluster decides.
+The cluster validates each change and decides which replicas move. These commands submit the change and show
+its progress.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import typer
 
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import CliError, ExitCode, usage
-from kvctl.cli.format import as_plain, enum_name, size_text
+from kvctl.cli.format import as_plain, count_text, enum_name, size_text
 from kvctl.cli.options import CLUSTER, Answers, Context, app, command, parse_endpoints
 from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
@@ -26,32 +27,32 @@ if TYPE_CHECKING:
 POLL_INTERVAL_S = 0.2
 PROGRESS_INTERVAL_S = 2.0
 PLANS = ("", "drained", "removed")
-"""What a member's plan makes of it in the end."""
+"""The final state of a member for each value of `NodeShards.plan`."""
 
 NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="The node's name.", autocompletion=complete_node)
+    str, typer.Argument(metavar="NODE", help="Name of the node.", autocompletion=complete_node)
 ]
 WaitOption = Annotated[
-    bool, typer.Option("--wait", "-w", help="Wait until everything has moved, and show how far it is.")
+    bool, typer.Option("--wait", "-w", help="Wait until all replicas have moved, and show the progress.")
 ]
-CopiesOption = Annotated[
-    int, typer.Option("--copies", min=0, max=7, help="Copies of each shard from now on.")
+ReplicationFactorOption = Annotated[
+    int, typer.Option("--replication-factor", min=0, max=7, help="Also set the number of replicas per shard.")
 ]
 
-group = typer.Typer(no_args_is_help=True, help="Take nodes in, replace them, and let them go.")
+group = typer.Typer(no_args_is_help=True, help="Add, replace, drain and remove nodes.")
 app.add_typer(group, name="node", rich_help_panel=CLUSTER)
 
 
-def _nodes(call: Context) -> cluster_pb2.NodesResponse:
-    """As the leader of shard 0 knows it, or any node if that one does not answer."""
+def _nodes(context: Context) -> cluster_pb2.NodesResponse:
+    """Fetch the node list from the leader of shard 0, or from any node if the leader is unreachable."""
     from kvapi.v1 import cluster_pb2
 
-    with call.admin() as admin:
-        shape = admin.topology()
-        addresses = {member.name: member.address for member in shape.members}
-        leader = addresses.get(shape.shards[0].leader if shape.shards else "")
+    with context.admin() as admin:
+        topology = admin.topology()
+        addresses = {member.name: member.address for member in topology.members}
+        leader = addresses.get(topology.shards[0].leader if topology.shards else "")
         if leader:
-            admin.endpoints = [leader, *(one for one in admin.endpoints if one != leader)]
+            admin.endpoints = [leader, *(endpoint for endpoint in admin.endpoints if endpoint != leader)]
         return admin.any(lambda stub, timeout_s: stub.Nodes(cluster_pb2.NodesRequest(), timeout=timeout_s))[1]
 
 
@@ -59,56 +60,56 @@ def _numbers(shards: list[int]) -> str:
     return ",".join(map(str, shards)) or "-"
 
 
-def _table(answer: cluster_pb2.NodesResponse) -> Result:
+def _table(response: cluster_pb2.NodesResponse) -> Result:
     from kvapi.v1 import message_pb2
 
     rows = []
-    for node in answer.nodes:
+    for node in response.nodes:
         moving = [*(f"+{shard}" for shard in node.arriving), *(f"-{shard}" for shard in node.leaving)]
         plan = f"being {PLANS[node.plan]}" if node.plan else ""
         state = enum_name(message_pb2.NodeState, node.member.state)
         rows.append(
             [
-                *(
-                    node.member.name,
-                    node.member.address,
-                    state,
-                    node.zone or "-",
-                    _numbers(list(node.shards)),
-                ),
-                *(_numbers(list(node.leads)), " ".join(moving) or "-", node.waits_for or plan or "-"),
+                node.member.name,
+                node.member.address,
+                state,
+                node.zone or "-",
+                _numbers(list(node.shards)),
+                _numbers(list(node.leads)),
+                " ".join(moving) or "-",
+                node.waits_for or plan or "-",
             ]
         )
-    headers = ["node", "address", "state", "zone", "holds", "leads", "moves", "note"]
-    title = f"Epoch {answer.epoch}, {answer.copies} copies wanted"
-    under_way = f"{answer.moving} shards are moving" if answer.moving > 1 else "one shard is moving"
-    title += f", {under_way}" if answer.moving else ", nothing moves"
-    notes = [Notice(answer.waits_for)] if answer.waits_for else []
-    if answer.level < answer.level_max:
+    headers = ["node", "address", "state", "zone", "shards", "leads", "moves", "note"]
+    moves = count_text(response.moving, "shard") if response.moving else "no shards"
+    title = f"Epoch {response.epoch}, replication factor {response.copies}, {moves} moving"
+    notes = [Notice(response.waits_for)] if response.waits_for else []
+    if response.level < response.level_max:
         notes.append(
             Notice(
-                "an upgrade is not finished: once all nodes run the new release for good, kvctl node finish-upgrade"
+                "an upgrade is not finished: once all nodes run the new release and no rollback is needed, "
+                "run kvctl node finish-upgrade"
             )
         )
-    wide = "" if any(node.zone for node in answer.nodes) else "zone"
-    return Result(as_plain(answer), [Table(headers, rows, title, wide=wide), *notes])
+    wide = "" if any(node.zone for node in response.nodes) else "zone"
+    return Result(as_plain(response), [Table(headers, rows, title, wide=wide), *notes])
 
 
 @command(group, "list")
-def list_nodes(call: Context) -> Result:
-    """Show the nodes: what each holds and leads, what moves, and what that waits for."""
-    answer = _nodes(call)
-    _fill_leads(call, answer)
-    return _table(answer)
+def list_nodes(context: Context) -> Result:
+    """List the nodes with the shards that they host and lead, and any replica moves in progress."""
+    response = _nodes(context)
+    _fill_leads(context, response)
+    return _table(response)
 
 
-def _fill_leads(call: Context, answer: cluster_pb2.NodesResponse) -> None:
-    """By each node's own word: nobody knows who leads a shard that he does not hold."""
+def _fill_leads(context: Context, response: cluster_pb2.NodesResponse) -> None:
+    """Fill in the shards that each node leads. A node knows only the leaders of shards that it hosts."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 
     request = cluster_pb2.StatusRequest()
-    with call.admin() as admin:
-        members = [node.member for node in answer.nodes if node.member.address]
+    with context.admin() as admin:
+        members = [node.member for node in response.nodes if node.member.address]
         statuses = admin.every(
             lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), members
         )
@@ -117,179 +118,221 @@ def _fill_leads(call: Context, answer: cluster_pb2.NodesResponse) -> None:
         for status in statuses.values()
         if not isinstance(status, CliError)
     }
-    for node in answer.nodes:
+    for node in response.nodes:
         node.leads[:] = leads.get(node.member.name, [])
 
 
 def _change(
-    call: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]
+    context: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]
 ) -> Answers:
-    """Have it decided, then show how far it is."""
-    with call.admin() as admin:
-        _, answer = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
-    yield Result(as_plain(answer), [answer.decided, *map(Notice, answer.warnings)])
+    """Submit a membership change. With `wait`, yield progress until `is_done` holds and no replica moves."""
+    with context.admin() as admin:
+        _, response = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
+    yield Result(as_plain(response), [response.decided, *map(Notice, response.warnings)])
     if not wait:
         return
     began = time.monotonic()
-    told = ""
-    with spinner("Shards are moving …", call.as_json):
-        while not is_done(now := _nodes(call)) or now.moving:
-            on_its_way = [
-                f"{node.member.name} +{_numbers(list(node.arriving))}" for node in now.nodes if node.arriving
+    last_progress = ""
+    with spinner("Shards are moving …", context.as_json):
+        while not is_done(current := _nodes(context)) or current.moving:
+            arriving = [
+                f"{node.member.name} +{_numbers(list(node.arriving))}"
+                for node in current.nodes
+                if node.arriving
             ]
             leaving = [
-                f"{node.member.name} -{_numbers(list(node.leaving))}" for node in now.nodes if node.leaving
+                f"{node.member.name} -{_numbers(list(node.leaving))}"
+                for node in current.nodes
+                if node.leaving
             ]
-            progress = "; ".join([*on_its_way, *leaving]) or now.waits_for
-            if progress != told and not call.as_json:
-                told = progress
+            progress = "; ".join([*arriving, *leaving]) or current.waits_for
+            if progress != last_progress and not context.as_json:
+                last_progress = progress
                 yield (
                     Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")])
                     if progress
                     else Result(parts=[])
                 )
-            if call.timeout_given_s and time.monotonic() - began > call.timeout_given_s:
+            if context.timeout_given_s and time.monotonic() - began > context.timeout_given_s:
                 raise CliError(
-                    ExitCode.UNAVAILABLE, "DEADLINE_EXCEEDED", f"not done after {call.timeout_given_s:g} s: {progress}",
-                    "it goes on by itself: kvctl node list",
-                )  # fmt: skip
+                    ExitCode.UNAVAILABLE,
+                    "DEADLINE_EXCEEDED",
+                    f"not done after {context.timeout_given_s:g} s: {progress}",
+                    "the change continues in the background; see kvctl node list",
+                )
             time.sleep(POLL_INTERVAL_S)
     yield Result(parts=[Notice(f"done after {time.monotonic() - began:.1f} s")])
 
 
 def _is_settled(name: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
-    """Whether the node is a member that has come, and has nothing to wait for."""
-    return lambda now: any(_is(node, name) and not node.waits_for for node in now.nodes)
+    """Return a predicate that holds once the node has joined and is not waiting for anything."""
+    return lambda current: any(_matches(node, name) and not node.waits_for for node in current.nodes)
 
 
-def _is(node: cluster_pb2.NodeShards, name: str) -> bool:
-    """Whether a name means this member: that of the node means each of its lives."""
+def _matches(node: cluster_pb2.NodeShards, name: str) -> bool:
+    """Return True if `name` refers to this member. A name without ~N also matches replacements."""
     return name in (node.member.name, node.member.name.partition("~")[0])
 
 
 def _is_gone(name: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
-    return lambda now: not any(_is(node, name) for node in now.nodes)
+    return lambda current: not any(_matches(node, name) for node in current.nodes)
 
 
 def _is_replaced(name: str, by: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
-    """Whether only one life of the node is left, and has come; or none, where another node takes its place."""
+    """Return a predicate that holds once the lost member is gone and any same-name replacement has joined."""
     if by not in ("", name):
         return _is_gone(name)
-    return lambda now: [node.waits_for for node in now.nodes if _is(node, name.partition("~")[0])] == [""]
+    return lambda current: (
+        [node.waits_for for node in current.nodes if _matches(node, name.partition("~")[0])] == [""]
+    )
 
 
 @command(group, "add")
 def add(
-    call: Context,
+    context: Context,
     node: Annotated[
-        str, typer.Argument(metavar="NODE=HOST:PORT", help="Its name, and where the others reach it.")
+        str,
+        typer.Argument(
+            metavar="NODE=HOST:PORT", help="Name of the node and the address at which its peers reach it."
+        ),
     ],
     config: Annotated[
         Path | None, typer.Option("--config", help="Write the new node's configuration to this file.")
     ] = None,
     wait: WaitOption = False,
 ) -> Answers:
-    """Take a node in: it joins when it starts, gets its part of the shards, and serves once it has them.
+    """Add a node to the cluster.
 
-    A drained node takes shards again.
+    The node joins when it starts, receives its share of the shards, and then begins to serve. Adding a
+    drained node makes it host shards again.
     """
     from kvapi.v1 import cluster_pb2
     from kvcommon.credentials import Credentials
 
     name, _, address = node.partition("=")
     if not name:
-        raise usage(f"{node!r} names no node", "for example: kvctl node add n4=10.0.0.4:7401")
+        raise usage(f"{node!r} has no node name", "for example: kvctl node add n4=10.0.0.4:7401")
     if "@" in name:
-        raise usage(f"{name!r} is not a node's name", "for example: kvctl node add n4=10.0.0.4:7401")
+        raise usage(f"{name!r} is not a valid node name", "for example: kvctl node add n4=10.0.0.4:7401")
     if address:
         parse_endpoints(address, name)
     if config is not None:
         if not address:
             raise usage(
-                "the configuration needs the node's address",
+                "--config requires the node's address",
                 f"for example: kvctl node add {name}=10.0.0.4:7401",
             )
-        with call.admin() as admin:
-            shape = admin.topology()
-        members = {member.name.partition("~")[0]: member.address for member in shape.members} | {
+        with context.admin() as admin:
+            topology = admin.topology()
+        members = {member.name.partition("~")[0]: member.address for member in topology.members} | {
             name: address
         }
-        own = Credentials.of_environment()
-        has_tls = bool(own.authorities)
+        credentials = Credentials.of_environment()
+        has_tls = bool(credentials.authorities)
         text = config_of(
             name,
-            shape.cluster_id,
-            len(shape.shards),
+            topology.cluster_id,
+            len(topology.shards),
             members,
             has_tls,
-            trust_domain=own.required_trust_domain,
+            trust_domain=credentials.required_trust_domain,
         )
         config.write_text(text)
     request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name, address=address))
-    return _change(call, request, wait, _is_settled(name))
+    return _change(context, request, wait, _is_settled(name))
 
 
 @command(group, "replace")
 def replace(
-    call: Context,
+    context: Context,
     node: NodeArgument,
     by: Annotated[
-        str, typer.Option("--by", metavar="NODE", help="Another node, instead of one with the same name.")
+        str,
+        typer.Option(
+            "--by",
+            metavar="NODE",
+            help="Use this node as the replacement, instead of one with the same name.",
+        ),
     ] = "",
     wait: WaitOption = False,
 ) -> Answers:
-    """Give a lost node's shards to the node that waits with an empty data directory.
+    """Replace a node that has lost its data.
 
-    The one command after a lost disk: start the node again with an empty data directory, then this.
+    After a disk failure, start the node with an empty data directory, then run this command. The empty node
+    takes over the lost node's shards.
     """
     from kvapi.v1 import cluster_pb2
 
     request = cluster_pb2.ChangeMembersRequest(replace=cluster_pb2.ReplaceNode(name=node, by=by))
-    return _change(call, request, wait, _is_replaced(node, by))
+    return _change(context, request, wait, _is_replaced(node, by))
 
 
 @command(group, "drain")
-def drain(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
-    """Move everything off a node that lives. It stays a member; `kvctl node add` gives it shards again."""
+def drain(
+    context: Context,
+    node: NodeArgument,
+    replication_factor: ReplicationFactorOption = 0,
+    wait: WaitOption = False,
+) -> Answers:
+    """Move all replicas off a running node.
+
+    The node stays a member. Use kvctl node add to make it host shards again.
+    """
     from kvapi.v1 import cluster_pb2
 
-    request = cluster_pb2.ChangeMembersRequest(drain=cluster_pb2.DrainNode(name=node, copies=copies))
+    change = cluster_pb2.DrainNode(name=node, copies=replication_factor)
+    request = cluster_pb2.ChangeMembersRequest(drain=change)
     return _change(
-        call, request, wait, lambda now: not any(one.shards for one in now.nodes if _is(one, node))
+        context,
+        request,
+        wait,
+        lambda current: not any(member.shards for member in current.nodes if _matches(member, node)),
     )
 
 
 @command(group, "remove")
-def remove(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
-    """Move everything off a node, dead or alive, and forget it. One that lives stops by itself."""
+def remove(
+    context: Context,
+    node: NodeArgument,
+    replication_factor: ReplicationFactorOption = 0,
+    wait: WaitOption = False,
+) -> Answers:
+    """Move all replicas off a node and remove it from the cluster.
+
+    The node may be up or down. A running node shuts down when it has been removed.
+    """
     from kvapi.v1 import cluster_pb2
 
-    request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=node, copies=copies))
-    return _change(call, request, wait, _is_gone(node))
+    change = cluster_pb2.RemoveNode(name=node, copies=replication_factor)
+    request = cluster_pb2.ChangeMembersRequest(remove=change)
+    return _change(context, request, wait, _is_gone(node))
 
 
 @command(group, "compact")
 def compact(
-    call: Context,
+    context: Context,
     node: Annotated[
         str,
         typer.Argument(
-            metavar="[NODE]", help="The node's name. Default: all nodes.", autocompletion=complete_node
+            metavar="[NODE]", help="Node to compact (default: all nodes).", autocompletion=complete_node
         ),
     ] = "",
 ) -> Answers:
-    """Return the free pages of the store's file to the file system, one node at a time. The nodes keep serving.
+    """Return the store's free pages to the file system, one node at a time.
 
-    A node needs free disk space for a copy of the bytes in use. Writes do not need this command: they reuse free pages.
+    The nodes keep serving. Each needs enough free disk space for a copy of its live data. Writes reuse free
+    pages even without compaction.
     """
     from kvctl.remote import compaction
     from kvctl.remote.admin import Member
 
-    with call.admin() as admin:
-        members = [Member(one.name, one.address) for one in admin.members()[1].members]
-        chosen = [one for one in members if node in ("", one.name, one.name.partition("~")[0])]
+    with context.admin() as admin:
+        members = [Member(member.name, member.address) for member in admin.members()[1].members]
+        chosen = [member for member in members if node in ("", member.name, member.name.partition("~")[0])]
         if not chosen:
-            raise usage(f"there is no node {node}; the nodes are {', '.join(one.name for one in members)}")
+            raise usage(
+                f"there is no node {node}; the nodes are {', '.join(member.name for member in members)}"
+            )
         for member in chosen:
             shown_at = time.monotonic()
             for status in compaction.compact(admin, member):
@@ -298,33 +341,36 @@ def compact(
                     sizes = {"before_bytes": progress.before_bytes, "after_bytes": status.store_size_bytes}
                     change = " to ".join(map(size_text, sizes.values()))
                     yield Result({"node": member.name, **sizes}, [f"{member.name}: compacted from {change}"])
-                elif not call.as_json and time.monotonic() >= shown_at + PROGRESS_INTERVAL_S:
+                elif not context.as_json and time.monotonic() >= shown_at + PROGRESS_INTERVAL_S:
                     shown_at = time.monotonic()
                     copied = f"{size_text(progress.copied_bytes)} of {size_text(progress.total_bytes)}"
                     yield Result(parts=[Notice(f"{member.name}: copied {copied}")])
 
 
 @command(group, "finish-upgrade")
-def finish_upgrade(call: Context) -> Answers:
-    """Say that all nodes run the new release for good: they write what only it understands from now on.
+def finish_upgrade(context: Context) -> Answers:
+    """Finalize a rolling upgrade, which enables the features of the new release.
 
-    Until then each node can go back to the release before. Afterwards none can.
+    Until then, every node can be rolled back to the previous release. Afterwards, no node can.
     """
     from kvapi.v1 import cluster_pb2
 
     request = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
-    return _change(call, request, False, lambda now: now.level == now.level_max)
+    return _change(context, request, False, lambda current: current.level == current.level_max)
 
 
-@command(group, "copies")
-def copies(
-    call: Context,
-    count: Annotated[int, typer.Argument(min=1, max=7, metavar="COPIES", help="Copies of each shard.")],
+@command(group, "replication-factor")
+def set_replication_factor(
+    context: Context,
+    count: Annotated[int, typer.Argument(min=1, max=7, metavar="COUNT", help="Replicas per shard.")],
     wait: WaitOption = False,
 ) -> Answers:
-    """Say how many copies each shard shall have; as many as the nodes can give are made at once."""
+    """Set the number of replicas per shard.
+
+    If there are too few nodes, the remaining replicas are created when more nodes are added.
+    """
     from kvapi.v1 import cluster_pb2
 
     return _change(
-        call, cluster_pb2.ChangeMembersRequest(copies=count), wait, lambda now: now.copies == count
+        context, cluster_pb2.ChangeMembersRequest(copies=count), wait, lambda current: current.copies == count
     )

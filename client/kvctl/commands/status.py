@@ -1,7 +1,4 @@
-"""`kvctl status`: every node at a glance; what one types most.
-
-Owns how a node's word about itself looks, as a row and as JSON.
-"""
+"""The `kvctl status` command, which shows an overview of all nodes."""
 
 from __future__ import annotations
 
@@ -23,65 +20,70 @@ if TYPE_CHECKING:
     from kvctl.remote.admin import Member
 
     Nodes = Mapping[Member, cluster_pb2.StatusResponse | CliError]
-    """What each node says about itself, by its name and address."""
+    """The status of each member, or the error from fetching it."""
 
 
 @command(app, "status", panel=CLUSTER)
 def status(
-    call: Context,
+    context: Context,
     shards: Annotated[
-        bool, typer.Option("--shards", "-s", help="Also each node's part in each shard.")
+        bool, typer.Option("--shards", "-s", help="Also show the state of every replica.")
     ] = False,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh, until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C.")] = False,
     every: EveryOption = None,
 ) -> Result | Answers:
-    """Show every node: state, leads, memory, space. Nodes that do not answer are shown as such."""
+    """Show each node's state, leaderships, memory and disk usage, including unreachable nodes."""
 
-    def look() -> Result:
-        nodes = ask(call)
-        data = {"nodes": [status_json(*where, answer) for where, answer in nodes.items()]}
+    def fetch_result() -> Result:
+        nodes = fetch_statuses(context)
+        data = {"nodes": [status_json(*member, response) for member, response in nodes.items()]}
         parts: list[Part] = [
             nodes_table(nodes),
-            *failure_notes({member.name: answer for member, answer in nodes.items()}),
+            *failure_notes({member.name: response for member, response in nodes.items()}),
         ]
         return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
-    return watched(look, every) if watch or every else look()
+    return watched(fetch_result, every) if watch or every else fetch_result()
 
 
-def ask(call: Context) -> Nodes:
-    """Every member's status, or why there is none."""
+def fetch_statuses(context: Context) -> Nodes:
+    """Fetch the status of every member."""
     from kvapi.v1 import cluster_pb2
 
-    with call.admin() as admin:
+    with context.admin() as admin:
         return admin.every(
             lambda stub, timeout_s: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)
         )
 
 
 def nodes_table(nodes: Nodes) -> Table:
-    """One row a node."""
+    """Return a table with one row per node."""
     rows: list[list[object]] = []
-    for (name, address), answer in nodes.items():
-        if isinstance(answer, CliError):
-            rows.append([name, address, answer.label, *[""] * 11])
+    for (name, address), response in nodes.items():
+        if isinstance(response, CliError):
+            rows.append([name, address, response.label, *[""] * 11])
             continue
-        sizes = (answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
+        sizes = (response.free_bytes, response.log_size_bytes, response.store_size_bytes)
         used = (
-            f"{answer.store_used_bytes / answer.store_limit_bytes:.0%}" if answer.store_limit_bytes else "-"
+            f"{response.store_used_bytes / response.store_limit_bytes:.0%}"
+            if response.store_limit_bytes
+            else "-"
         )
-        pending = sum(shard.pending_eventual for shard in answer.shards)
+        pending = sum(shard.pending_eventual for shard in response.shards)
         rows.append(
             [
-                *(
-                    name,
-                    address,
-                    state_text(answer),
-                    duration_text(answer.uptime_ms / 1000),
-                    leads_text(answer),
-                ),
-                *(size_text(answer.memory_bytes), used, *map(size_text, sizes), used_text(answer)),
-                *(pending, answer.transport, answer.version),
+                name,
+                address,
+                state_text(response),
+                duration_text(response.uptime_ms / 1000),
+                leads_text(response),
+                size_text(response.memory_bytes),
+                used,
+                *map(size_text, sizes),
+                used_text(response),
+                pending,
+                response.transport,
+                response.version,
             ]
         )
     wide = ["free", "log", "store", "in use", "pending", "transport", "version"]
@@ -92,13 +94,13 @@ def nodes_table(nodes: Nodes) -> Table:
 
 
 def shards_table(nodes: Nodes) -> Table:
-    """One row a shard and node."""
+    """Return a table with one row per replica."""
     from kvapi.v1 import kv_pb2
 
     rows: list[list[object]] = []
-    answers = [answer for answer in nodes.values() if not isinstance(answer, CliError)]
+    responses = [response for response in nodes.values() if not isinstance(response, CliError)]
     for shard, node in sorted(
-        ((shard, answer.node.name) for answer in answers for shard in answer.shards),
+        ((shard, response.node.name) for response in responses for shard in response.shards),
         key=lambda row: (row[0].shard, row[1]),
     ):
         lag = ", ".join(f"{follower} {entries}" for follower, entries in sorted(shard.lag.items()))

@@ -1,6 +1,6 @@
-"""`kvctl txn run | list | show | resolve`: transactions, as applications run them and as operators see them.
+"""The `kvctl txn` commands, which run, list, show and resolve transactions.
 
-Owns how they look. The file's format is `kvctl.formats.txn_file`, what the nodes' answers mean together is `kvctl.txn_report`.
+`kvctl.formats.txn_file` parses transaction files, and `kvctl.txn_report` merges the replicas' reports.
 """
 
 from __future__ import annotations
@@ -39,44 +39,48 @@ COMPARATORS: dict[str, Callable[[Any, Any], Any]] = {
     ">": operator.gt,
 }
 IdArgument = Annotated[
-    str, typer.Argument(metavar="ID", help="As txn list shows it, and the answer of a transaction.")
+    str, typer.Argument(metavar="ID", help="Transaction id, as shown by kvctl txn list or kvctl txn run.")
 ]
 
 
 class TxnGroup(TyperGroup):
-    """`kvctl txn FILE` is `kvctl txn run FILE`."""
+    """The `kvctl txn` group, which accepts `kvctl txn FILE` as short for `kvctl txn run FILE`."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """A word that is not a command may be a file."""
+        """Insert `run` if the first argument is a file rather than a command."""
         if args[0] not in self.commands and (args[0] == "-" or os.path.isfile(args[0])):
             args = ["run", *args]
         return super().resolve_command(ctx, args)
 
 
 group = typer.Typer(
-    cls=TxnGroup, no_args_is_help=True, help="Transactions: run one, look after those under way."
+    cls=TxnGroup, no_args_is_help=True, help="Run transactions, and inspect or resolve those in flight."
 )
 app.add_typer(group, name="txn", rich_help_panel=KEYS)
 
 
-# Running one.
+# Running a transaction.
 
 
 @command(group, "run", takes_bytes=True)
 def run(
-    call: Context,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="The transaction; - reads standard input.")],
+    context: Context,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="Transaction file; - reads standard input.")],
 ) -> Result:
-    """Run a transaction: if all comparisons hold then some operations, else others.
+    """Run a transaction from a file.
 
-    Its lines: if value KEY = VALUE; if number KEY = NUMBER; if revision KEY = NUMBER (all three also with != < >); if exists
-    KEY; if absent KEY; then and else, each with put KEY VALUE, get KEY, delete KEY, increment KEY BY min NUMBER max NUMBER, or
-    range PREFIX limit NUMBER keys-only (options as you like). Exit code 3: a comparison or a bound does not hold, and there is
-    no else.
+    Each line starts with if, then or else. If all if lines hold, the then lines are executed, and otherwise
+    the else lines. Exits with code 3 if a comparison or bound fails and there is no else line.
+
+    Comparisons: if value KEY = VALUE, if number KEY = NUMBER, if revision KEY = NUMBER (each also with !=, <
+    or >), if exists KEY, if absent KEY.
+
+    Operations: put KEY VALUE, get KEY, delete KEY, increment KEY BY min NUMBER max NUMBER, range PREFIX limit
+    NUMBER keys-only. BY, min, max, limit and keys-only are optional.
     """
     data = read_input() if file == "-" else Path(file).read_bytes()
-    transaction = parse_transaction(data.decode("utf-8-sig", "surrogateescape"), call.encoding)
-    with open_client(call) as client:
+    transaction = parse_transaction(data.decode("utf-8-sig", "surrogateescape"), context.encoding)
+    with open_client(context) as client:
         result = (
             client.txn()
             .if_(*map(_compare, transaction.comparisons))
@@ -87,18 +91,19 @@ def run(
     operations = transaction.then if result.succeeded else transaction.otherwise
     if not result.succeeded and not operations:
         raise CliError(
-            ExitCode.COMPARE_FAILED, "COMPARE_FAILED",
-            "a comparison or a bound does not hold, and there is no else: nothing was done",
-            "see what the keys hold now: kvctl get KEY -o json, or a line such as: else get KEY",
-        )  # fmt: skip
-    plain = {
+            ExitCode.COMPARE_FAILED,
+            "COMPARE_FAILED",
+            "a comparison or bound failed and there is no else branch; nothing was written",
+            "check the current values with kvctl get KEY -o json, or add a line such as: else get KEY",
+        )
+    fields = {
         "branch": "then" if result.succeeded else "else",
         "succeeded": result.succeeded,
-        "results": [_outcome_json(call, *one) for one in zip(operations, result.results, strict=True)],
+        "results": [_outcome_json(context, *pair) for pair in zip(operations, result.results, strict=True)],
         "transaction_id": result.transaction_id,
         "served": [served_json(served) for served in result.served],
     }
-    return Result(plain, _result_parts(call, operations, result))
+    return Result(fields, _result_parts(context, operations, result))
 
 
 def _compare(comparison: Comparison) -> Any:
@@ -134,16 +139,16 @@ def _operation(operation: Operation) -> Any:
     return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
 
 
-def _result_parts(call: Context, operations: Sequence[Operation], result: TxnResult) -> list[Part]:
-    """The branch, and a line for each operation; the keys of a range follow it, indented."""
+def _result_parts(context: Context, operations: Sequence[Operation], result: TxnResult) -> list[Part]:
+    """Format the branch that was taken and one line per operation, with the keys of a range indented."""
     from kvclient import RangePage
 
     parts: list[Part] = ["then" if result.succeeded else "else"]
-    shorten = call.encoding.shorten
+    shorten = context.encoding.shorten
     labels = [f"{operation.verb} {shorten(operation.key)}" for operation in operations]
     width = max(map(len, labels), default=0)
     for operation, label, outcome in zip(operations, labels, result.results, strict=True):
-        parts.append(f"{label.ljust(width)}  {_outcome_text(call, operation, outcome)}")
+        parts.append(f"{label.ljust(width)}  {_outcome_text(context, operation, outcome)}")
         for item in outcome.items if isinstance(outcome, RangePage) else ():
             value = "" if operation.keys_only else f"  {shorten(item.value)}"
             parts.append(f"  {shorten(item.key)}{value}  revision {item.revision}")
@@ -151,7 +156,7 @@ def _result_parts(call: Context, operations: Sequence[Operation], result: TxnRes
     return [*parts, Notice(name + "; ".join(map(served_text, result.served)), aside=True)]
 
 
-def _outcome_text(call: Context, operation: Operation, outcome: Any) -> str:
+def _outcome_text(context: Context, operation: Operation, outcome: Any) -> str:
     if operation.verb == "put":
         return f"ok  revision {outcome.revision}"
     if operation.verb == "delete":
@@ -164,139 +169,152 @@ def _outcome_text(call: Context, operation: Operation, outcome: Any) -> str:
         return (
             "does not exist"
             if outcome is None
-            else f"{call.encoding.shorten(outcome.value)}  revision {outcome.revision}"
+            else f"{context.encoding.shorten(outcome.value)}  revision {outcome.revision}"
         )
     return count_text(len(outcome.items), "key") + (", and there are more" if outcome.next_page_token else "")
 
 
-def _outcome_json(call: Context, operation: Operation, outcome: Any) -> dict[str, Any]:
-    key = call.encoding.json_field("prefix" if operation.verb == "range" else "key", operation.key)
-    plain: dict[str, Any] = {"operation": operation.verb, **key}
+def _outcome_json(context: Context, operation: Operation, outcome: Any) -> dict[str, Any]:
+    key = context.encoding.json_field("prefix" if operation.verb == "range" else "key", operation.key)
+    fields: dict[str, Any] = {"operation": operation.verb, **key}
     if operation.verb == "put":
-        return {**plain, "revision": outcome.revision}
+        return {**fields, "revision": outcome.revision}
     if operation.verb == "delete":
-        return {**plain, "found": outcome.found, "revision": outcome.revision}
+        return {**fields, "found": outcome.found, "revision": outcome.revision}
     if operation.verb == "increment":
         return {
-            **plain,
+            **fields,
             "number": outcome.value,
             "out_of_bounds": outcome.out_of_bounds,
             "revision": outcome.revision,
         }
     if operation.verb == "get":
         return {
-            **plain,
+            **fields,
             "found": outcome is not None,
-            **({} if outcome is None else item_json(call, operation.key, outcome)),
+            **({} if outcome is None else item_json(context, operation.key, outcome)),
         }
-    items = items_json(call, outcome.items, keys_only=operation.keys_only)
-    return {**plain, "items": items, "more": bool(outcome.next_page_token)}
+    items = items_json(context, outcome.items, keys_only=operation.keys_only)
+    return {**fields, "items": items, "more": bool(outcome.next_page_token)}
 
 
-# Looking after them.
+# Inspecting and resolving transactions.
 
 
-class Known(NamedTuple):
-    """What all nodes know of transactions."""
+class ClusterReports(NamedTuple):
+    """The transaction reports collected from all nodes."""
 
-    sightings: list[ReplicaTxnStatus]
+    reports: list[ReplicaTxnStatus]
     leaders: dict[int, str]
-    """Shard -> its leader; only those that answered."""
+    """The leader of each shard, if that leader responded."""
     addresses: dict[str, str]
-    """Node -> "host:port"."""
-    silent: list[str]
-    """Nodes that did not answer."""
+    """The "host:port" of each node."""
+    unreachable: list[str]
+    """The nodes that did not respond."""
     hot_keys: list[cluster_pb2.HotKey]
-    """The one that most wait for first."""
+    """The contended keys, starting with the one that has the most waiters."""
 
 
-def _ask_all(admin: Admin, request: cluster_pb2.TransactionsRequest) -> Known:
-    """Every node's answer. Raises Failure if there is none."""
+def _collect(admin: Admin, request: cluster_pb2.TransactionsRequest) -> ClusterReports:
+    """Collect the reports of all nodes. Raise `CliError` if no node responds."""
     from kvctl.txn_report import ReplicaTxnStatus, in_order
 
-    shape = admin.topology()
-    answers = admin.every(
-        lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), shape.members
+    topology = admin.topology()
+    responses = admin.every(
+        lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), topology.members
     )
-    failures = {member.name: answer for member, answer in answers.items() if isinstance(answer, CliError)}
-    if len(failures) == len(answers):
+    failures = {
+        member.name: response for member, response in responses.items() if isinstance(response, CliError)
+    }
+    if len(failures) == len(responses):
         raise next(iter(failures.values()))
     for explained in failure_notes(failures):
         note(explained.text)
-    sightings = [
+    reports = [
         ReplicaTxnStatus(member.name, info)
-        for member, answer in answers.items()
-        if not isinstance(answer, CliError)
-        for info in answer.transactions
+        for member, response in responses.items()
+        if not isinstance(response, CliError)
+        for info in response.transactions
     ]
     leaders = {
-        place.shard: place.leader for place in shape.shards if place.leader and place.leader not in failures
+        placement.shard: placement.leader
+        for placement in topology.shards
+        if placement.leader and placement.leader not in failures
     }
     hot_keys = [
-        hot for answer in answers.values() if not isinstance(answer, CliError) for hot in answer.hot_keys
+        hot
+        for response in responses.values()
+        if not isinstance(response, CliError)
+        for hot in response.hot_keys
     ]
     hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
-    addresses = {member.name: member.address for member in answers}
-    return Known(in_order(sightings), leaders, addresses, sorted(failures), hot_keys)
+    addresses = {member.name: member.address for member in responses}
+    return ClusterReports(in_order(reports), leaders, addresses, sorted(failures), hot_keys)
 
 
-def _ask_about(admin: Admin, transaction_id: str) -> Known:
-    """What all nodes know of one transaction. Raises Failure if it is nothing."""
+def _collect_transaction(admin: Admin, transaction_id: str) -> ClusterReports:
+    """Collect the reports on one transaction. Raise `CliError` if no node knows it."""
     from kvapi.v1 import cluster_pb2
 
-    known = _ask_all(admin, cluster_pb2.TransactionsRequest(transaction_id=transaction_id, ended=True))
-    if not known.sightings:
-        silent = f"; {', '.join(known.silent)} did not answer" if known.silent else ""
+    collected = _collect(admin, cluster_pb2.TransactionsRequest(transaction_id=transaction_id, ended=True))
+    if not collected.reports:
+        unreachable = f"; {', '.join(collected.unreachable)} did not respond" if collected.unreachable else ""
         raise CliError(
-            ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown transaction {transaction_id}{silent}",
-            "it never existed, or it ended long ago; kvctl txn list --ended shows those that are known",
-        )  # fmt: skip
-    return known
+            ExitCode.NOT_FOUND,
+            "NOT_FOUND",
+            f"unknown transaction {transaction_id}{unreachable}",
+            "it never existed or finished long ago; kvctl txn list --ended shows the known transactions",
+        )
+    return collected
 
 
-def _sighting_json(call: Context, sighting: ReplicaTxnStatus) -> dict[str, Any]:
-    info = sighting.info
+def _report_json(context: Context, report: ReplicaTxnStatus) -> dict[str, Any]:
+    info = report.info
     fields = (("write_keys", "key"), ("read_keys", "key"), ("read_prefixes", "prefix"))
     keys = {
-        field: [call.encoding.json_field(name, key) for key in getattr(info, field)] for field, name in fields
+        field: [context.encoding.json_field(name, key) for key in getattr(info, field)]
+        for field, name in fields
     }
-    return {"node": sighting.node, **as_plain(info), **keys}
+    return {"node": report.node, **as_plain(info), **keys}
 
 
-def _silence(silent: Sequence[str]) -> list[Notice]:
-    return [Notice(f"no answer from {', '.join(silent)}: what only they know is missing")] if silent else []
+def _unreachable_notices(unreachable: Sequence[str]) -> list[Notice]:
+    return (
+        [Notice(f"no response from {', '.join(unreachable)}; the result may be incomplete")]
+        if unreachable
+        else []
+    )
 
 
 @command(group, "list", takes_bytes=True)
 def list_(
-    call: Context,
+    context: Context,
     shard: Annotated[
-        int | None, typer.Option("--shard", min=0, help="Only of this shard.", autocompletion=complete_shard)
+        int | None,
+        typer.Option("--shard", min=0, help="Show only this shard.", autocompletion=complete_shard),
     ] = None,
-    ended: Annotated[
-        bool, typer.Option("--ended", help="Also those that ended and are not forgotten.")
-    ] = False,
+    ended: Annotated[bool, typer.Option("--ended", help="Include recently finished transactions.")] = False,
     all_replicas: Annotated[
-        bool, typer.Option("--all-replicas", help="Each replica's word; else that of each shard's leader.")
+        bool, typer.Option("--all-replicas", help="Show every replica's state, not only the leader's.")
     ] = False,
     limit: LimitOption = 100,
 ) -> Result:
-    """List transactions over several shards, those under way, the oldest first; and the keys that transactions wait for."""
+    """List the multi-shard transactions in flight, oldest first, and the keys that they wait for."""
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import keys_text, one_per_shard, state_name
 
-    with call.admin() as admin:
-        known = _ask_all(admin, cluster_pb2.TransactionsRequest(shard=shard, ended=ended, limit=limit))
-    sightings = known.sightings if all_replicas else one_per_shard(known.sightings, known.leaders)
+    with context.admin() as admin:
+        collected = _collect(admin, cluster_pb2.TransactionsRequest(shard=shard, ended=ended, limit=limit))
+    reports = collected.reports if all_replicas else one_per_shard(collected.reports, collected.leaders)
     rows = []
-    for node, info in sightings:
+    for node, info in reports:
         row = [info.transaction_id, info.shard, *([node] if all_replicas else []), state_name(info.state)]
         row += [info.anchor if info.participants else ""]
         row += [
             ", ".join(map(str, info.participants)),
             duration_text(info.age_ms / 1000) if info.age_ms else "",
         ]
-        row += [keys_text(call.encoding, [*info.write_keys, *info.read_keys], info.read_prefixes)]
+        row += [keys_text(context.encoding, [*info.write_keys, *info.read_keys], info.read_prefixes)]
         rows.append(row)
     headers = [
         "id",
@@ -310,18 +328,22 @@ def list_(
     ]
     table = Table(headers, rows, right="shard anchor", wide="anchor participants keys")
     data = {
-        "transactions": [_sighting_json(call, sighting) for sighting in sightings],
-        "hot_keys": [{**as_plain(hot), **call.encoding.json_field("key", hot.key)} for hot in known.hot_keys],
-        "no_answer": known.silent,
+        "transactions": [_report_json(context, report) for report in reports],
+        "hot_keys": [
+            {**as_plain(hot), **context.encoding.json_field("key", hot.key)} for hot in collected.hot_keys
+        ],
+        "no_answer": collected.unreachable,
     }
-    return Result(data, [table, *_hot_keys(call, known.hot_keys), *_silence(known.silent)])
+    return Result(
+        data, [table, *_hot_keys(context, collected.hot_keys), *_unreachable_notices(collected.unreachable)]
+    )
 
 
-def _hot_keys(call: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]:
-    """Who waits for which key; nothing where nobody waits."""
+def _hot_keys(context: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]:
+    """Return a table of the contended keys, or no table if there are none."""
     rows = [
         [
-            call.encoding.shorten(hot.key),
+            context.encoding.shorten(hot.key),
             hot.shard,
             hot.in_line,
             f"{hot.turn_ms} ms" if hot.turn_ms else "",
@@ -329,37 +351,38 @@ def _hot_keys(call: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Tab
         ]
         for hot in hot_keys
     ]
-    headers = ["key", "shard", "in line", "turn", "locks"]
+    headers = ["key", "shard", "queued", "hold time", "lock waiters"]
     return (
-        [Table(headers, rows, title="Keys that transactions wait for", right="shard turn locks")]
-        if rows
-        else []
+        [Table(headers, rows, title="Contended keys", right="shard hold time lock waiters")] if rows else []
     )
 
 
 @command(group, "show", takes_bytes=True)
-def show(call: Context, transaction_id: IdArgument) -> Result:
-    """Show all that the nodes know of one transaction, and what it waits for. Exit code 1 if nobody knows it."""
+def show(context: Context, transaction_id: IdArgument) -> Result:
+    """Show a transaction's state on every replica, and what it is waiting for.
+
+    Exits with code 1 if no node knows the transaction.
+    """
     from kvctl.txn_report import anchor_of, keys_text, standing, started, state_name
 
-    with call.admin() as admin:
-        known = _ask_about(admin, transaction_id)
-    stands = standing(known.sightings, known.leaders)
-    anchor = anchor_of(known.sightings)
+    with context.admin() as admin:
+        collected = _collect_transaction(admin, transaction_id)
+    status = standing(collected.reports, collected.leaders)
+    anchor = anchor_of(collected.reports)
     data = {
         "transaction_id": transaction_id,
         "started": hlc_time(started(transaction_id)),
         "anchor": anchor,
-        "decision": stands.decision or None,
-        "waits_for": stands.waits_for,
-        "summary": stands.sentence,
-        "replicas": [_sighting_json(call, sighting) for sighting in known.sightings],
-        "no_answer": known.silent,
+        "decision": status.decision or None,
+        "waits_for": status.waits_for,
+        "summary": status.sentence,
+        "replicas": [_report_json(context, report) for report in collected.reports],
+        "no_answer": collected.unreachable,
     }
     rows = []
-    for node, info in known.sightings:
+    for node, info in collected.reports:
         role = "leader" if info.leader else "follower"
-        reads = keys_text(call.encoding, info.read_keys, info.read_prefixes)
+        reads = keys_text(context.encoding, info.read_keys, info.read_prefixes)
         age = duration_text(info.age_ms / 1000) if info.age_ms else ""
         row = [
             info.shard,
@@ -368,29 +391,36 @@ def show(call: Context, transaction_id: IdArgument) -> Result:
             state_name(info.state),
             info.index or "",
             age,
-            keys_text(call.encoding, info.write_keys),
+            keys_text(context.encoding, info.write_keys),
         ]
         rows.append([*row, reads, info.waiting_eventual])
     decides = "" if anchor is None else f"; its anchor is shard {anchor}"
-    sentences = f"{stands.sentence}\nStarted {hlc_time(started(transaction_id))}{decides}."
+    sentences = f"{status.sentence}\nStarted {hlc_time(started(transaction_id))}{decides}."
     headers = ["shard", "node", "role", "state", "vote", "age", "writes", "reads", "waiting"]
     return Result(
-        data, [sentences, Table(headers, rows, right="shard vote waiting"), *_silence(known.silent)]
+        data,
+        [
+            sentences,
+            Table(headers, rows, right="shard vote waiting"),
+            *_unreachable_notices(collected.unreachable),
+        ],
     )
 
 
 @command(group, "resolve")
-def resolve(call: Context, transaction_id: IdArgument) -> Result:
-    """End a transaction that is under way as its anchor says: committed if that is decided, else aborted. It never guesses."""
+def resolve(context: Context, transaction_id: IdArgument) -> Result:
+    """Finish an in-flight transaction with the outcome that its anchor shard has recorded.
+
+    If the transaction is still undecided, it is aborted.
+    """
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import state_name
 
     request = cluster_pb2.ResolveTransactionRequest(transaction_id=transaction_id)
-    with call.admin() as admin:
-        known = _ask_about(admin, transaction_id)
-        admin.endpoints = list(
-            dict.fromkeys(known.addresses[node] for node, _ in known.sightings)
-        )  # the anchor's leader first
-        _, answer = admin.any(lambda stub, timeout_s: stub.ResolveTransaction(request, timeout=timeout_s))
-    outcome = state_name(answer.state).lower()
+    with context.admin() as admin:
+        collected = _collect_transaction(admin, transaction_id)
+        # The reports are sorted so that the anchor's leader is tried first.
+        admin.endpoints = list(dict.fromkeys(collected.addresses[node] for node, _ in collected.reports))
+        _, response = admin.any(lambda stub, timeout_s: stub.ResolveTransaction(request, timeout=timeout_s))
+    outcome = state_name(response.state).lower()
     return Result({"transaction_id": transaction_id, "outcome": outcome}, [outcome])

@@ -1,4 +1,4 @@
-"""`kvctl watch`: one line for each change of some keys, until somebody ends it."""
+"""The `kvctl watch` command, which prints one line for each change to the watched keys."""
 
 from __future__ import annotations
 
@@ -20,44 +20,52 @@ if TYPE_CHECKING:
     from kvclient import Change, Resync, Watch
 
 STALE_S = 5.0
-"""From here on a person is told that silence does not mean that nothing changes."""
+"""The seconds without progress after which the user is warned that the watch is out of date."""
 
 
 @command(app, "watch", takes_bytes=True, panel=KEYS, timeout=OperationTimeout)
 def watch(
-    call: Context,
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it.")] = "",
-    exact: Annotated[bool, typer.Option("--exact", help="PREFIX is one key.")] = False,
-    snapshot: Annotated[bool, typer.Option("--snapshot", "-s", help="What is there comes first.")] = False,
+    context: Context,
+    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Watch only keys with this prefix.")] = "",
+    exact: Annotated[bool, typer.Option("--exact", help="Watch only the key that equals PREFIX.")] = False,
+    snapshot: Annotated[
+        bool, typer.Option("--snapshot", "-s", help="Print the current values first.")
+    ] = False,
     previous: Annotated[
-        bool, typer.Option("--previous", "-p", help="With what each key held before.")
+        bool, typer.Option("--previous", "-p", help="Include each key's previous value.")
     ] = False,
     superseded: Annotated[
-        bool, typer.Option("--superseded", help="Also eventual writes that took no effect.")
+        bool, typer.Option("--superseded", help="Include eventual writes that had no effect.")
     ] = False,
-    explain: Annotated[bool, typer.Option("--explain", help="Where each change spent its time.")] = False,
+    explain: Annotated[
+        bool, typer.Option("--explain", help="Show a latency breakdown for each change.")
+    ] = False,
     resume: Annotated[
-        str, typer.Option("--resume", metavar="TOKEN", help="Go on behind a line of -o json.")
+        str,
+        typer.Option(
+            "--resume", metavar="TOKEN", help="Resume after the line of -o json that has this resume_token."
+        ),
     ] = "",
     count: Annotated[
-        int | None, typer.Option("--count", "-n", min=1, help="End after so many lines.")
+        int | None, typer.Option("--count", "-n", min=1, help="Exit after this many lines.")
     ] = None,
     consistency: Annotated[
-        WriteConsistency, typer.Option("--consistency", "-c", help="eventual: tentative writes too.")
+        WriteConsistency, typer.Option("--consistency", "-c", help="With eventual, include tentative writes.")
     ] = WriteConsistency.STRONG,
 ) -> Answers:
-    """Follow keys: one line for each change, as it happens. Ctrl-C ends it.
+    """Print changes to keys as they happen, until Ctrl-C.
 
-    It goes on by itself when nodes fail, and misses nothing.
+    If a node fails, the watch resumes automatically on another node.
     """
     try:
         token = bytes.fromhex(resume)
     except ValueError:
         raise usage(
-            f"--resume {resume!r} is not a token", 'copy "token" of the last line of kvctl watch -o json'
+            f"--resume {resume!r} is not a valid resume token",
+            "copy resume_token from the last line of kvctl watch -o json",
         ) from None
     options: dict[str, Any] = {
-        "key" if exact else "prefix": call.encoding.decode(prefix, "PREFIX"),
+        "key" if exact else "prefix": context.encoding.decode(prefix, "PREFIX"),
         "resume": token,
     }
     options |= {
@@ -66,20 +74,20 @@ def watch(
         "superseded": superseded,
         "consistency": consistency.value,
     }
-    with open_client(call) as client, client.watch(**options) as changes:
-        if not call.as_json:
-            yield Result(parts=[Notice("watching; Ctrl-C ends it", aside=True)])
-        for change in itertools.islice(_each(changes), count):
+    with open_client(context) as client, client.watch(**options) as changes:
+        if not context.as_json:
+            yield Result(parts=[Notice("watching; press Ctrl-C to stop", aside=True)])
+        for change in itertools.islice(_until_interrupted(changes), count):
             line = (
-                json.dumps(_data(call, change, changes.token, explain))
-                if call.as_json
-                else _text(call, change, explain)
+                json.dumps(_change_json(context, change, changes.token, explain))
+                if context.as_json
+                else _change_text(context, change, explain)
             )
             yield Result(parts=[as_it_is(line)])
 
 
-def _each(changes: Watch) -> Iterator[Change | Resync]:
-    """Until Ctrl-C, which never cuts a line in two; a second one is not so patient."""
+def _until_interrupted(changes: Watch) -> Iterator[Change | Resync]:
+    """Yield changes until Ctrl-C. The first Ctrl-C lets the current line finish, and a second does not."""
     interrupted: list[int] = []
 
     def on_interrupt(number: int, _: object) -> None:
@@ -95,22 +103,20 @@ def _each(changes: Watch) -> Iterator[Change | Resync]:
             elif (changes.stale_for > STALE_S) != was_stale:
                 was_stale = not was_stale
                 note(
-                    "a shard has no majority, or cannot be reached; trying on"
-                    if was_stale
-                    else "up to date again"
+                    "a shard has no majority or is unreachable; retrying" if was_stale else "up to date again"
                 )
     finally:
         signal.signal(signal.SIGINT, before)
 
 
-def _data(call: Context, change: Change | Resync, token: bytes, explain: bool) -> dict[str, Any]:
+def _change_json(context: Context, change: Change | Resync, token: bytes, explain: bool) -> dict[str, Any]:
     from kvclient import Resync
 
     if isinstance(change, Resync):
-        keys = [call.encoding.json_field("key", key) for key in sorted(change.keys)]
-        return {"kind": "resync", "shard": change.shard, "keys": keys, "token": token.hex()}
-    data = {"kind": change.kind, **item_json(call, change.key, change.item), "cause": change.cause}
-    data |= {"shard": change.shard, "place": change.place, "more": change.more}
+        keys = [context.encoding.json_field("key", key) for key in sorted(change.keys)]
+        return {"kind": "resync", "shard": change.shard, "keys": keys, "resume_token": token.hex()}
+    data = {"kind": change.kind, **item_json(context, change.key, change.item), "cause": change.cause}
+    data |= {"shard": change.shard, "shard_revision": change.place, "txn_continues": change.more}
     data |= {
         name: value
         for name in ("transaction_id", "operation_id", "traceparent")
@@ -119,23 +125,26 @@ def _data(call: Context, change: Change | Resync, token: bytes, explain: bool) -
     if change.reason:
         data["reason"] = change.reason.name
     if change.previous is not None:
-        data["previous"] = item_json(call, change.key, change.previous)
+        data["previous"] = item_json(context, change.key, change.previous)
     if explain:
         parts = {
             f"{part}_s": round(getattr(change.delay, part), 6)
             for part in ("total", "commit", "node", "consumer")
         }
         data["delay"] = {**parts, "commit_node": change.delay.commit_node, "served_by": change.node}
-    return data | {"token": token.hex()}
+    return data | {"resume_token": token.hex()}
 
 
-def _text(call: Context, change: Change | Resync, explain: bool) -> str:
-    """Kind, key, value and remarks, with tabs between them."""
+def _change_text(context: Context, change: Change | Resync, explain: bool) -> str:
+    """Format a change as tab-separated kind, key, value and remarks."""
     from kvclient import Resync
 
     if isinstance(change, Resync):
-        return f"resync\t\t\tchanges of shard {change.shard} were missed: its new values are above, deletions are not"
-    show = call.encoding.shorten
+        return (
+            f"resync\t\t\tchanges in shard {change.shard} were missed: "
+            "its current values are listed above, but deletions are not"
+        )
+    show = context.encoding.shorten
     remarks = [
         change.cause if change.cause in ("expired", "revoked") else "",
         "tentative" if change.item.tentative else "",
@@ -145,7 +154,7 @@ def _text(call: Context, change: Change | Resync, explain: bool) -> str:
     ]
     fields = (
         change.kind,
-        call.encoding.encode(change.key),
+        context.encoding.encode(change.key),
         show(change.value),
         "; ".join(filter(None, remarks)),
     )
@@ -153,10 +162,10 @@ def _text(call: Context, change: Change | Resync, explain: bool) -> str:
 
 
 def explanation(change: Change) -> str:
-    """312.0 ms late: 290.0 until n2's disk had it (trace 6128609db15c), 4.0 on n1, 18.0 not read by the consumer."""
+    """Break a change's delivery latency down into commit, serving node and consumer."""
     delay = change.delay
     trace = f" (trace {change.traceparent[3:15]})" if change.traceparent else ""
-    what = f"until {delay.commit_node}'s disk had it" if delay.commit_node else "until it was committed"
-    commit = f"{delay.commit * 1e3:.1f} {what}" if delay.commit else "its commit is too long ago to tell"
-    rest = f"{delay.node * 1e3:.1f} on {change.node}, {delay.consumer * 1e3:.1f} not read by the consumer"
-    return f"{delay.total * 1e3:.1f} ms late: {commit}{trace}, {rest}"
+    what = f"until durable on {delay.commit_node}" if delay.commit_node else "until it was committed"
+    commit = f"{delay.commit * 1e3:.1f} {what}" if delay.commit else "commit time no longer known"
+    rest = f"{delay.node * 1e3:.1f} on {change.node}, {delay.consumer * 1e3:.1f} waiting for the consumer"
+    return f"{delay.total * 1e3:.1f} ms latency: {commit}{trace}, {rest}"

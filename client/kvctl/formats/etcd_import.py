@@ -1,4 +1,4 @@
-"""What `etcdctl get -w json` prints, as lines for `kvctl import`."""
+"""Converts the output of `etcdctl get -w json` to JSON Lines, for `kvctl import --etcd`."""
 
 from __future__ import annotations
 
@@ -12,25 +12,32 @@ from kvctl.cli.output import note
 
 
 def lines_of_etcd(source: BinaryIO) -> BinaryIO:
-    """A line for each key. etcdctl prints one object, so all of it is in memory. Raises a usage `Failure`."""
+    """Return one line per key, or raise a usage error if the input is not etcdctl's JSON.
+
+    etcdctl prints a single object, so the whole input is held in memory.
+    """
     try:
-        answer = json.load(source)
-        revision, items = answer["header"]["revision"], answer.get("kvs", [])
-        # (An empty value is left out there. A lease's time is not told, and its keys would stay for ever.)
+        response = json.load(source)
+        revision = response["header"]["revision"]
+        items = response.get("kvs", [])
+        # etcdctl omits empty values. It also omits lease TTLs, so leased keys are skipped: they would never
+        # expire.
         lines = [
             ""
-            if one.get("lease")
-            else json.dumps({"key_base64": one["key"], "value_base64": one.get("value", "")})
-            for one in items
+            if item.get("lease")
+            else json.dumps({"key_base64": item["key"], "value_base64": item.get("value", "")})
+            for item in items
         ]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise usage(
-            "this is not what etcdctl prints", "etcdctl get --prefix '' -w json | kvctl import --etcd -"
+            "the input is not the JSON output of etcdctl get",
+            "etcdctl get --prefix '' -w json | kvctl import --etcd -",
         ) from None
     if leased := lines.count(""):
-        note(f"left out: {count_text(leased, 'key')} with a lease")
-    if answer.get("more"):
+        note(f"skipped {count_text(leased, 'key')} with a lease")
+    if response.get("more"):
         note(
-            f"etcd has more keys than these {len(items):,} at revision {revision}: it was asked with --limit"
+            "the input is incomplete: "
+            f"etcdctl --limit returned only {len(items):,} of the keys at revision {revision}"
         )
     return io.BytesIO("".join(f"{line}\n" for line in lines).encode())

@@ -1,7 +1,7 @@
-"""HdrHistogram, with percentiles as its Java library and everything else here compute them.
+"""An HdrHistogram whose percentiles match the Java library and the rest of kvctl.
 
-Owns that one difference: the Python package rounds a percentile's rank to the nearest, so that the 99th percentile of 60 values
-would be the 59th of them.
+The Python package rounds a percentile's rank to the nearest integer, which would make the 99th percentile of
+60 values the 59th value instead of the 60th.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from kvcommon.histogram import rank
 
 
 class Histogram(HdrHistogram):  # type: ignore[misc]
-    """Its percentiles are never less than what so many values do not exceed."""
+    """An HdrHistogram that rounds the rank of a percentile up."""
 
     def get_target_count_at_percentile(self, percentile: float) -> int:
-        """Which value it is; all of the package's percentiles ask this."""
+        """Return the rank of a percentile. All percentile methods of the base class call this."""
         return rank(self.total_count, percentile)

@@ -1,6 +1,6 @@
-"""A node's metrics as a program reads them: sums over labels, percentiles, and what happened between two readings.
+"""Parses a node's OpenMetrics text, and computes sums, percentiles and differences between scrapes.
 
-Owns no names: whoever asks knows them (docs/metrics.md). Reads what `/metrics` and `Cluster.Stats` show, OpenMetrics text.
+The input is what `/metrics` and `Cluster.Stats` return. docs/metrics.md lists the metric names.
 """
 
 from __future__ import annotations
@@ -11,53 +11,59 @@ from typing import Any, Self
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 START_TIME = "process_start_time_seconds"
-GROWING = ("counter", "histogram")
+CUMULATIVE_TYPES = ("counter", "histogram")
 
 Labels = tuple[tuple[str, str], ...]
 
 
 class NodeMetrics:
-    """One reading of one node."""
+    """One scrape of one node's metrics."""
 
     def __init__(self, text: str) -> None:
-        """Raises ValueError for what is not OpenMetrics text."""
+        """Parse a scrape. Raise ValueError if `text` is not OpenMetrics text."""
         self._families = list(text_string_to_metric_families(text))  # type: ignore[no-untyped-call]
         self._samples: dict[str, dict[Labels, float]] = {}
-        self._grows: dict[str, bool] = {}
+        self._is_cumulative: dict[str, bool] = {}
         for family in self._families:
             for sample in family.samples:
                 self._samples.setdefault(sample.name, {})[tuple(sorted(sample.labels.items()))] = sample.value
-                self._grows[sample.name] = family.type in GROWING
+                self._is_cumulative[sample.name] = family.type in CUMULATIVE_TYPES
 
     def since(self, earlier: Self | None) -> Self:
-        """What grew is what was added since an earlier reading; unless the process is another one by now."""
+        """Subtract an earlier scrape from the counters and histograms in place, and return self.
+
+        Nothing is subtracted if the node has restarted since the earlier scrape.
+        """
         if earlier is not None and self.sum(START_TIME) == earlier.sum(START_TIME):
             for name, values in self._samples.items():
-                if self._grows[name]:
+                if self._is_cumulative[name]:
                     before = earlier._samples.get(name, {})
                     self._samples[name] = {
                         labels: value - before.get(labels, 0.0) for labels, value in values.items()
                     }
         return self
 
-    def values(self, name: str, **wanted: str | frozenset[str]) -> list[tuple[dict[str, str], float]]:
-        """Samples by name whose labels are as wanted: a value, or one of several."""
+    def values(self, name: str, **filters: str | frozenset[str]) -> list[tuple[dict[str, str], float]]:
+        """Return the labels and value of each matching sample. A filter is a value or a set of values."""
         found = ((dict(labels), value) for labels, value in self._samples.get(name, {}).items())
-        return [(labels, value) for labels, value in found if _match(labels, wanted)]
+        return [(labels, value) for labels, value in found if _match(labels, filters)]
 
-    def sum(self, name: str, **wanted: str | frozenset[str]) -> float:
-        """Of all such samples; 0 of none."""
-        return math.fsum(value for _, value in self.values(name, **wanted))
+    def sum(self, name: str, **filters: str | frozenset[str]) -> float:
+        """Return the sum of the matching samples, or 0 if there are none."""
+        return math.fsum(value for _, value in self.values(name, **filters))
 
-    def max(self, name: str, **wanted: str | frozenset[str]) -> float:
-        """Of all such samples; 0 of none."""
-        return max((value for _, value in self.values(name, **wanted)), default=0.0)
+    def max(self, name: str, **filters: str | frozenset[str]) -> float:
+        """Return the maximum of the matching samples, or 0 if there are none."""
+        return max((value for _, value in self.values(name, **filters)), default=0.0)
 
-    def percentile(self, name: str, percent: float, **wanted: str | frozenset[str]) -> float | None:
-        """Of a histogram, over all such labels, as Prometheus's `histogram_quantile` computes it: evenly spread within a
-        bucket, at most the last bound. None of nothing."""
+    def percentile(self, name: str, percent: float, **filters: str | frozenset[str]) -> float | None:
+        """Return a percentile of the matching histograms, or None if they are empty.
+
+        Like Prometheus's `histogram_quantile`, this interpolates linearly within a bucket and never exceeds
+        the highest finite bound.
+        """
         counts: dict[float, float] = {}
-        for labels, value in self.values(f"{name}_bucket", **wanted):
+        for labels, value in self.values(f"{name}_bucket", **filters):
             bound = float(labels["le"])
             counts[bound] = counts.get(bound, 0.0) + value
         total = counts.get(math.inf, 0.0)
@@ -76,7 +82,7 @@ class NodeMetrics:
         return lower
 
     def plain(self) -> list[dict[str, Any]]:
-        """All of it as JSON values."""
+        """Return all metric families as JSON values."""
         return [
             {
                 "name": family.name,
@@ -96,8 +102,8 @@ class NodeMetrics:
         ]
 
 
-def _match(labels: dict[str, str], wanted: dict[str, str | frozenset[str]]) -> bool:
+def _match(labels: dict[str, str], filters: dict[str, str | frozenset[str]]) -> bool:
     return all(
         labels.get(name) in values if isinstance(values, frozenset) else labels.get(name) == values
-        for name, values in wanted.items()
+        for name, values in filters.items()
     )

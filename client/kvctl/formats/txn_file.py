@@ -1,12 +1,13 @@
-"""The file of `kvctl txn run`: a transaction that people can read and write.
+"""Parses the transaction files of `kvctl txn run`.
 
+Example:
     # sell the last one
     if    value stock/1 = "3"
     then  put stock/1 2
     else  get stock/1
 
-Owns the format: a line is a comparison or an operation of a branch, its words are quoted as in a shell. Pure: no files, no
-cluster. What the transaction may contain beyond its form is the cluster's to say, except where a line can be named.
+Each line is a comparison or an operation, and words are quoted as in a shell. The parser checks the syntax
+and the limits that it can attribute to a line. The cluster validates the rest.
 """
 
 from __future__ import annotations
@@ -41,14 +42,14 @@ OPERATIONS = {
     "increment": "increment KEY [BY] [min NUMBER] [max NUMBER] [ttl SECONDS] [no-keep-ttl]",
     "range": "range PREFIX [limit NUMBER] [keys-only]",
 }
-"""What may follow `then` and `else`."""
+"""The syntax of each operation that may follow `then` or `else`."""
 KEEP_TTL = {"keep-ttl": True, "no-keep-ttl": False}
 
 _QUOTED = r"""'([^']*+)'|"((?:[^"\\]++|\\.)*+)"|\\(.)"""
 _TOKEN = re.compile(
     rf"""(?P<comment>\#.*)|(?P<word>(?:[^\s'"\\]++|{_QUOTED})++)|(?P<unfinished>['"\\])""", re.ASCII
 )
-"""What a line consists of, between its blanks."""
+"""Matches one token of a line: a comment, a word, or an unmatched quote or backslash."""
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]+)?")
 _NUMBER = re.compile(r"-?[0-9]{1,20}")
 
@@ -60,7 +61,7 @@ class Comparison(NamedTuple):
     """A key of CONDITIONS."""
     key: bytes
     operator: str = ""
-    """Of value, number and revision: one of OPERATORS."""
+    """One of OPERATORS for value, number and revision comparisons, and otherwise empty."""
     operand: bytes | int = b""
 
 
@@ -70,12 +71,12 @@ class Operation(NamedTuple):
     verb: str
     """A key of OPERATIONS."""
     key: bytes
-    """Of a range: the prefix."""
+    """The key, or the prefix of a range."""
     value: bytes = b""
     limit: int | None = None
     keys_only: bool = False
     by: int = 1
-    """Of an increment, as its bounds."""
+    """The amount of an increment. `low` and `high` are the bounds of the sum."""
     low: int | None = None
     high: int | None = None
     ttl: float | None = None
@@ -84,7 +85,7 @@ class Operation(NamedTuple):
 
 @dataclass(frozen=True)
 class Transaction:
-    """A file's contents, in the order of its lines."""
+    """A parsed transaction file, in line order."""
 
     comparisons: list[Comparison] = field(default_factory=list)
     then: list[Operation] = field(default_factory=list)
@@ -92,13 +93,15 @@ class Transaction:
 
 
 def parse_transaction(text: str, encoding: Encoding) -> Transaction:
-    """Read a transaction; keys and values are in `encoding`. Raises a usage failure that names the line and the form it should
-    have.
+    """Parse a transaction whose keys and values are in `encoding`.
+
+    Raises:
+        CliError: A line is invalid. The error names the line and shows the expected syntax.
     """
     transaction = Transaction()
     written: dict[tuple[str, bytes], int] = {}
     for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
-        parser = _Line(number, encoding)
+        parser = _LineParser(number, encoding)
         words = parser.words(line)
         if not words:
             continue
@@ -110,9 +113,10 @@ def parse_transaction(text: str, encoding: Encoding) -> Transaction:
             if operation.verb in ("put", "delete", "increment"):
                 first = written.setdefault((clause, operation.key), number)
                 if first != number:
-                    raise parser.wrong(
-                        f"this branch writes key '{encoding.encode(operation.key)}' twice, first in line {first}",
-                        "a branch writes each key at most once",
+                    raise parser.error(
+                        f"this branch writes key '{encoding.encode(operation.key)}' twice, "
+                        f"first in line {first}",
+                        "a branch may write each key at most once",
                     )
             (transaction.then if clause == "then" else transaction.otherwise).append(operation)
         else:
@@ -124,86 +128,91 @@ def parse_transaction(text: str, encoding: Encoding) -> Transaction:
     return transaction
 
 
-class _Line:
-    """One line of the file; knows its number, for errors."""
+class _LineParser:
+    """Parses one line, and includes its number in errors."""
 
     def __init__(self, number: int, encoding: Encoding) -> None:
         self.number = number
         self.encoding = encoding
 
-    def wrong(self, message: str, hint: str) -> CliError:
-        """What is wrong with this line, and what would be right."""
+    def error(self, message: str, hint: str) -> CliError:
+        """Return a usage error for this line."""
         return usage(f"line {self.number}: {message}", hint)
 
     def unknown(self, word: str, known: Sequence[str], hint: str) -> CliError:
-        """A word that is none of those that may stand there."""
+        """Return the error for an unexpected word, suggesting the closest valid word."""
         near = difflib.get_close_matches(word, known, 1)
         suggestion = f"; did you mean {near[0]}?" if near else ""
-        return self.wrong(f"{word!r} is not one of {', '.join(known)}{suggestion}", hint)
+        return self.error(f"{word!r} is not one of {', '.join(known)}{suggestion}", hint)
 
     def words(self, line: str) -> list[str]:
-        """Split a line as a shell does; `#` at the beginning of a word makes the rest a comment."""
+        """Split a line as a shell does. A `#` at the beginning of a word starts a comment."""
         words: list[str] = []
         for token in _TOKEN.finditer(line):
             if token.lastgroup == "comment":
                 break
             if token[0] == "\\":
-                raise self.wrong(
-                    "a backslash at the end of a line quotes nothing", "a line is complete in itself"
-                )
+                raise self.error("the line ends with a backslash", "line continuation is not supported")
             if token.lastgroup == "unfinished":
-                raise self.wrong(
-                    f"the quote {token[0]} is not closed", "values of several lines: all as --hex or --base64"
+                raise self.error(
+                    f"the quote {token[0]} is not closed",
+                    "use --hex or --base64 for values that contain newlines",
                 )
             words.append(re.sub(_QUOTED, _unquoted, token[0]))
         return words
 
     def comparison(self, words: Sequence[str]) -> Comparison:
-        """What follows `if`."""
+        """Parse the words after `if`."""
         subject = words[0] if words else ""
         if subject not in CONDITIONS:
-            raise self.choose("if", subject, list(CONDITIONS), "; ".join(CONDITIONS.values()))
-        form = CONDITIONS[subject]
+            raise self.missing_or_unknown("if", subject, list(CONDITIONS), "; ".join(CONDITIONS.values()))
+        syntax = CONDITIONS[subject]
         if subject in ("exists", "absent"):
-            (key,) = self.exactly(1, f"if {subject}", words[1:], form)
+            (key,) = self.exactly(1, f"if {subject}", words[1:], syntax)
             return Comparison(subject, self.key(key))
-        key, operator, operand = self.exactly(3, f"if {subject}", words[1:], form)
+        key, operator, operand = self.exactly(3, f"if {subject}", words[1:], syntax)
         if operator not in OPERATORS:
-            raise self.unknown(operator, OPERATORS, form)
+            raise self.unknown(operator, OPERATORS, syntax)
         if subject == "value":
             return Comparison(subject, self.key(key), operator, self.bytes(operand, "VALUE"))
-        least, most = (0, REVISION_MAX) if subject == "revision" else (NUMBER_MIN, NUMBER_MAX)
-        return Comparison(subject, self.key(key), operator, self.number_between(operand, least, most, form))
+        minimum = 0 if subject == "revision" else NUMBER_MIN
+        maximum = REVISION_MAX if subject == "revision" else NUMBER_MAX
+        return Comparison(
+            subject, self.key(key), operator, self.number_between(operand, minimum, maximum, syntax)
+        )
 
     def operation(self, clause: str, words: Sequence[str]) -> Operation:
-        """What follows `then` and `else`."""
+        """Parse the words after `then` or `else`."""
         verb = words[0] if words else ""
         if verb not in OPERATIONS:
-            raise self.choose(
-                clause, verb, list(OPERATIONS), "; ".join(f"{clause} {form}" for form in OPERATIONS.values())
+            raise self.missing_or_unknown(
+                clause,
+                verb,
+                list(OPERATIONS),
+                "; ".join(f"{clause} {syntax}" for syntax in OPERATIONS.values()),
             )
-        form = f"{clause} {OPERATIONS[verb]}"
+        syntax = f"{clause} {OPERATIONS[verb]}"
         option_words = len(words) - {"put": 3, "increment": 2}.get(verb, math.inf)
         if option_words >= 1 and words[-1] in KEEP_TTL:
             return self.operation(clause, words[:-1])._replace(keep_ttl=KEEP_TTL[words[-1]])
         if option_words >= 2 and words[-2] == "ttl":
             if not _SECONDS.fullmatch(words[-1]) or float(words[-1]) < 0.1:
-                raise self.wrong(f"{words[-1]!r} is not a number of seconds, 0.1 or more", form)
+                raise self.error(f"{words[-1]!r} is not a valid TTL: expected at least 0.1 seconds", syntax)
             return self.operation(clause, words[:-2])._replace(ttl=float(words[-1]))
         if verb == "put":
-            key, value = self.exactly(2, f"{clause} put", words[1:], form)
+            key, value = self.exactly(2, f"{clause} put", words[1:], syntax)
             return Operation(verb, self.key(key), self.bytes(value, "VALUE"))
         if verb == "range":
-            return self.range(clause, words[1:], form)
+            return self.range(clause, words[1:], syntax)
         if verb == "increment":
-            return self.increment(clause, words[1:], form)
-        (key,) = self.exactly(1, f"{clause} {verb}", words[1:], form)
+            return self.increment(clause, words[1:], syntax)
+        (key,) = self.exactly(1, f"{clause} {verb}", words[1:], syntax)
         return Operation(verb, self.key(key))
 
-    def range(self, clause: str, words: Sequence[str], form: str) -> Operation:
-        """What follows `range`."""
+    def range(self, clause: str, words: Sequence[str], syntax: str) -> Operation:
+        """Parse the words after `range`."""
         if not words:
-            raise self.wrong(f"{clause} range needs a prefix", form)
+            raise self.error(f"{clause} range needs a prefix", syntax)
         limit = None
         keys_only = False
         options = iter(words[1:])
@@ -211,18 +220,18 @@ class _Line:
             if option == "keys-only":
                 keys_only = True
             elif option == "limit":
-                limit = self.number_between(next(options, ""), 1, RANGE_LIMIT_MAX, form)
+                limit = self.number_between(next(options, ""), 1, RANGE_LIMIT_MAX, syntax)
             else:
-                raise self.unknown(option, ("limit", "keys-only"), form)
+                raise self.unknown(option, ("limit", "keys-only"), syntax)
         return Operation("range", self.key(words[0], "PREFIX"), limit=limit, keys_only=keys_only)
 
-    def increment(self, clause: str, words: Sequence[str], form: str) -> Operation:
-        """What follows `increment`."""
+    def increment(self, clause: str, words: Sequence[str], syntax: str) -> Operation:
+        """Parse the words after `increment`."""
         if not words:
-            raise self.wrong(f"{clause} increment needs a key", form)
+            raise self.error(f"{clause} increment needs a key", syntax)
         key, *rest = words
         by = (
-            self.number_between(rest.pop(0), NUMBER_MIN, NUMBER_MAX, form)
+            self.number_between(rest.pop(0), NUMBER_MIN, NUMBER_MAX, syntax)
             if rest and _NUMBER.match(rest[0])
             else 1
         )
@@ -230,44 +239,44 @@ class _Line:
         options = iter(rest)
         for option in options:
             if option not in ("min", "max"):
-                raise self.unknown(option, ("min", "max"), form)
-            bounds[option] = self.number_between(next(options, ""), NUMBER_MIN, NUMBER_MAX, form)
+                raise self.unknown(option, ("min", "max"), syntax)
+            bounds[option] = self.number_between(next(options, ""), NUMBER_MIN, NUMBER_MAX, syntax)
         return Operation("increment", self.key(key), by=by, low=bounds.get("min"), high=bounds.get("max"))
 
-    def choose(self, clause: str, word: str, known: Sequence[str], hint: str) -> CliError:
-        """The second word of a line is missing, or none of those that may stand there."""
-        return self.unknown(word, known, hint) if word else self.wrong(f"nothing follows {clause}", hint)
+    def missing_or_unknown(self, clause: str, word: str, known: Sequence[str], hint: str) -> CliError:
+        """Return the error for a missing or unknown second word."""
+        return self.unknown(word, known, hint) if word else self.error(f"nothing follows {clause}", hint)
 
-    def exactly(self, count: int, what: str, words: Sequence[str], form: str) -> Sequence[str]:
-        """So many words and no other number."""
+    def exactly(self, count: int, what: str, words: Sequence[str], syntax: str) -> Sequence[str]:
+        """Return `words`, or raise a usage error unless there are exactly `count` of them."""
         if len(words) != count:
-            raise self.wrong(
+            raise self.error(
                 f"{what} takes {count} word{'s' * (count > 1)}, not {len(words)}",
-                f"{form}; quote what has blanks",
+                f"{syntax}; quote words that contain spaces",
             )
         return words
 
     def key(self, word: str, what: str = "KEY") -> bytes:
-        """A key or a prefix."""
+        """Decode a key or prefix, and check its length."""
         key = self.bytes(word, what)
         if not 1 <= len(key) <= KEY_SIZE_BYTES_MAX:
-            raise self.wrong(
-                f"{what} has {len(key)} bytes", f"a {what.lower()} has 1 to {KEY_SIZE_BYTES_MAX} bytes"
+            raise self.error(
+                f"{what} has {len(key)} bytes", f"a {what.lower()} must have 1 to {KEY_SIZE_BYTES_MAX} bytes"
             )
         return key
 
     def bytes(self, word: str, what: str) -> bytes:
-        """A key, a prefix or a value."""
+        """Decode a key, prefix or value."""
         return self.encoding.decode(word, f"line {self.number}: {what}")
 
-    def number_between(self, word: str, least: int, most: int, form: str) -> int:
-        """A whole number in decimal digits."""
-        if not (_NUMBER.fullmatch(word) and least <= int(word) <= most):
-            raise self.wrong(f"{word!r} is not a number from {least} to {most}", form)
+    def number_between(self, word: str, minimum: int, maximum: int, syntax: str) -> int:
+        """Parse a decimal integer from `minimum` to `maximum`, inclusive."""
+        if not (_NUMBER.fullmatch(word) and minimum <= int(word) <= maximum):
+            raise self.error(f"{word!r} is not a number from {minimum} to {maximum}", syntax)
         return int(word)
 
 
 def _unquoted(quoted: re.Match[str]) -> str:
-    """What stands in quotes or after a backslash. In double quotes a backslash quotes only itself and them."""
+    """Remove the quoting from a match. Inside double quotes, a backslash escapes only itself and `"`."""
     single, double, character = quoted.groups()
     return single or character or re.sub(r'\\(["\\])', r"\1", double or "")

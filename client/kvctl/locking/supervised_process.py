@@ -1,4 +1,7 @@
-"""Runs a command for as long as a lease lasts. This is kvctl's side; `kvctl.locking.supervisor` describes the processes."""
+"""Runs a command for as long as a lease lasts.
+
+This is the part that runs in kvctl's own process. `kvctl.locking.supervisor` describes the process tree.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +32,18 @@ pipe = Connection(int(sys.argv[1]))
 sys.path[:] = pipe.recv()
 pipe.recv()(pipe)
 """
-"""The supervisor's command line must not contain "kvctl": the relay would take `pkill -f kvctl` for a signal to the group."""
+"""The supervisor's startup code.
+
+Its command line must not contain "kvctl", or the relay would mistake `pkill -f kvctl` for a signal to the
+process group.
+"""
 
 
 def inherited(path: str, arguments: Sequence[str]) -> Command:
-    """Describe a command that inherits what kvctl inherited. Call it before connecting: sockets may be inheritable."""
+    """Describe a command that inherits kvctl's initial process state.
+
+    Call this before connecting, because sockets may be inheritable.
+    """
     descriptors = []
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # The listing includes its own descriptor, which is closed by now.
@@ -49,7 +59,7 @@ def inherited(path: str, arguments: Sequence[str]) -> Command:
 
 
 def _initial_environment() -> dict[bytes, bytes]:
-    """Return the environment without the changes of kvctl and of Python, which sets LC_CTYPE in the C locale (PEP 538)."""
+    """Return the environment before kvctl and Python changed it. Python may set LC_CTYPE (PEP 538)."""
     try:
         entries = Path("/proc/self/environ").read_bytes().split(b"\0")
     except OSError:
@@ -58,25 +68,26 @@ def _initial_environment() -> dict[bytes, bytes]:
 
 
 def guarded(command: Command, remaining_s: Callable[[], float], grace_s: float) -> Outcome:
-    """Run a command, and return when it and all its descendants are gone.
+    """Run a command, and return when it and all its descendants have exited.
 
-    This hands kvctl's standard input and output to the command. The signal handlers stay in place afterwards, so that a late
-    signal does not interrupt the release of the lock.
+    The command takes over kvctl's standard input and output. The signal handlers stay in place afterwards, so
+    that a late signal does not interrupt the release of the lock.
 
     Args:
-        command: What to run.
-        remaining_s: Returns the seconds for which the command may still run. At 0, all descendants receive SIGTERM.
+        command: The command to run.
+        remaining_s: Returns the seconds for which the command may still run. At 0, all descendants receive
+            SIGTERM.
         grace_s: The seconds between SIGTERM and SIGKILL.
     """
 
     def deadline() -> float:
-        # The clock is read first: if kvctl is stopped between the two calls, the deadline is too early and never too late.
+        # Read the clock first. If kvctl is stopped between the two calls, the deadline is then too early,
+        # never too late.
         return supervisor.now() + remaining_s()
 
     supervisor.become_subreaper()
-    unrelated = (
-        supervisor.descendants()
-    )  # A shell that executes kvctl leaves its own children here, such as `<(...)`.
+    # A shell that executes kvctl leaves its own children here, such as `<(...)`.
+    unrelated = supervisor.descendants()
     signals = _Signals()
     their_deadlines, deadlines = Pipe(duplex=False)
     results, their_results = Pipe(duplex=False)
@@ -102,11 +113,11 @@ def guarded(command: Command, remaining_s: Callable[[], float], grace_s: float) 
 
 
 def _start_supervisor(pipe: int, descriptors: list[int]) -> subprocess.Popen[bytes]:
-    # The path of a virtual environment may contain "kvctl", so this starts the interpreter that it links to.
-    words = [os.path.realpath(sys.executable), "-ISc", _BOOTSTRAP, str(pipe)]
+    # The path of a virtual environment may contain "kvctl", so start the interpreter that it links to.
+    argv = [os.path.realpath(sys.executable), "-ISc", _BOOTSTRAP, str(pipe)]
     signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)
     try:
-        return subprocess.Popen(words, pass_fds=descriptors)
+        return subprocess.Popen(argv, pass_fds=descriptors)
     finally:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
 
@@ -143,8 +154,9 @@ class _Signals:
     def maybe_stop_with(self, pid: int) -> None:
         """Stop kvctl if the command has stopped, so that the shell sees the job stop.
 
-        That requires a job control signal, or a terminal that would otherwise hang: a program may stop itself. kvctl must not
-        stop before the command, because a command that ignores Ctrl-Z still needs its lock renewed.
+        This requires a job control signal, or a terminal that would otherwise hang, since a program may stop
+        itself. kvctl must not stop before the command, because a command that ignores Ctrl-Z still needs its
+        lock renewed.
         """
         number = self._stop_signal
         if (
@@ -162,7 +174,7 @@ class _Signals:
 
 
 def exit_like(returncode: int) -> NoReturn:
-    """End kvctl with the command's exit code, or with 128 plus the number of the signal that killed the command."""
+    """Exit with the command's exit code, or with 128 plus the number of the signal that killed it."""
     if returncode == -signal.SIGINT and _is_in_foreground():
         # After Ctrl-C, bash aborts a script only if the child that it waits for has died of SIGINT.
         signal.signal(signal.SIGINT, signal.SIG_DFL)

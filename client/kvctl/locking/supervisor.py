@@ -1,12 +1,13 @@
-"""The process that starts the command of `kvctl lock` and ends all its descendants.
+"""The supervisor process, which starts the command of `kvctl lock` and terminates all its descendants.
 
-    kvctl               holds the lock; sends the lease's deadline to the supervisor, and its signals to the relay
-      supervisor        in a session of its own, so it keeps working when kvctl's process group is stopped or killed
-        command         in kvctl's process group, so the terminal and job control work as in a direct run
-        relay           in kvctl's process group; forwards the signals that only kvctl received
+    kvctl           holds the lock; sends lease deadlines to the supervisor and signals to the relay
+      supervisor    has its own session, so it survives when kvctl's process group is stopped or killed
+        command     in kvctl's process group, so the terminal and job control work as in a direct run
+        relay       in kvctl's process group; forwards the signals that only kvctl received
 
-On Linux the supervisor is a subreaper: every orphaned descendant becomes its child, whatever its process group or session.
-On other systems the supervisor polls the process tree, and misses a process that starts and is orphaned between two polls.
+On Linux the supervisor is a subreaper: every orphaned descendant becomes its child, whatever its process
+group or session. On other systems the supervisor polls the process tree, and misses a process that starts
+and is orphaned between two polls.
 """
 
 from __future__ import annotations
@@ -26,15 +27,23 @@ import psutil
 
 POLL_INTERVAL_S = 0.05
 DRAIN_S = 0.5
-"""The time for descendants to exit by themselves after the command. `exec > >(tee log)` needs it for the last lines."""
+"""The time for descendants to exit after the command. `exec > >(tee log)` needs it for the last lines."""
 RELAY_DELAY_S = 0.02
-"""The time for the relay's own copy of a signal to arrive. systemd signals the processes of a service one after another."""
+"""The time for the relay's copy of a signal to arrive. systemd signals processes one after another."""
 GROUP_SIGNAL_AGE_S_MAX = 1.0
 FORWARDED = signal.valid_signals() - {
-    *(signal.SIGKILL, signal.SIGSTOP),
+    signal.SIGKILL,
+    signal.SIGSTOP,
     # These report an event in the receiving process itself.
-    *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ),
-    *(signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGSYS),
+    signal.SIGCHLD,
+    signal.SIGPIPE,
+    signal.SIGXFSZ,
+    signal.SIGSEGV,
+    signal.SIGBUS,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGTRAP,
+    signal.SIGSYS,
 }
 STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _PR_SET_PDEATHSIG = 1
@@ -63,7 +72,7 @@ class Outcome(NamedTuple):
 
 
 def now() -> float:
-    """Return the seconds on a clock that all processes share and that, on Linux, also runs during a suspend."""
+    """Return the seconds on a system-wide clock that, on Linux, also runs during a suspend."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
@@ -88,7 +97,7 @@ def signal_all(processes: Iterable[psutil.Process], number: int) -> None:
 
 
 def release_descriptors(command: Command) -> None:
-    """Drop this process's copies of the command's files, except standard error, so that the command can close a pipe."""
+    """Close this process's copies of the command's files except stderr, so the command can close a pipe."""
     null = os.open(os.devnull, os.O_RDWR)
     for descriptor in (0, 1, *command.descriptors):
         os.dup2(null, descriptor)
@@ -102,15 +111,18 @@ def supervise(
     signals_fd: int,
     deadlines: Connection[float, float],
 ) -> None:
-    """Run the command and wait until all its descendants are gone. The process must have started with all signals blocked.
+    """Run the command and wait until all its descendants have exited.
+
+    The process must have started with all forwarded signals blocked.
 
     Args:
-        command: What to run.
+        command: The command to run.
         deadline: The time on the clock `now` at which all descendants receive SIGTERM.
         grace_s: The seconds between SIGTERM and SIGKILL.
         results_fd: A pipe that receives the command's process id, and later its `Outcome`.
         signals_fd: A pipe that delivers one byte for each signal that kvctl receives.
-        deadlines: A pipe that delivers new deadlines. When it closes, kvctl is dead and all descendants receive SIGKILL.
+        deadlines: A pipe that delivers new deadlines. When it closes, kvctl has died and all descendants
+            receive SIGKILL.
     """
     for descriptor in (deadlines.fileno(), results_fd, signals_fd):
         os.set_inheritable(descriptor, False)
@@ -195,14 +207,13 @@ class _Supervisor:
             signal_all(self._known, signal.SIGKILL)
         elif not self._is_terminating:
             signal_all(self._known, signal.SIGTERM)
-            signal_all(
-                self._known, signal.SIGCONT
-            )  # A stopped process handles SIGTERM only after it continues.
+            # A stopped process handles SIGTERM only after it continues.
+            signal_all(self._known, signal.SIGCONT)
         self._is_terminating = True
 
 
 def _fork(work: Callable[[], None], close: int) -> int:
-    """Run `work` in a child that closes the descriptor `close` and dies with the supervisor. Return its process id."""
+    """Run `work` in a child that closes descriptor `close` and dies with the supervisor. Return its pid."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -241,8 +252,8 @@ def _exec(command: Command) -> NoReturn:
 def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None:
     """Forward kvctl's signals to the command, except those that the command has received itself.
 
-    A process cannot tell whether a signal was sent to it or to its whole group. A signal that both kvctl and the relay receive
-    went to the group, so it has reached the command if the command is still a member.
+    A process cannot tell whether a signal was sent to it or to its whole group. A signal that both kvctl and
+    the relay receive went to the group, so it has reached the command if the command is still a member.
     """
     os.close(results_fd)
     release_descriptors(command)
@@ -252,7 +263,8 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
     while numbers := os.read(signals_fd, 4096):
         time.sleep(RELAY_DELAY_S)
-        # Pending signals coalesce, so kvctl may report fewer than the relay saw. The surplus must not hide later signals.
+        # Pending signals coalesce, so kvctl may report fewer than the relay saw. The surplus must not hide
+        # later signals.
         while received and received[0][1] < now() - GROUP_SIGNAL_AGE_S_MAX:
             del received[0]
         for number in numbers:
@@ -260,7 +272,9 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
             if copy is not None:
                 received.remove(copy)
             elif number in STOP_SIGNALS and any(entry[0] == signal.SIGCONT for entry in received):
-                continue  # SIGCONT discards a pending stop signal, so a late relay has no copy. The job must not stop again.
+                # SIGCONT discards a pending stop signal, so a late relay has no copy. The job must not stop
+                # again.
+                continue
             with suppress(ProcessLookupError, PermissionError):
                 if copy is None or os.getpgid(pid) != os.getpgrp():
                     os.kill(pid, number)

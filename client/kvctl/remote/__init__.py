@@ -1,1 +1,1 @@
-"""Calls that commands make to the nodes of a cluster."""
+"""The RPC clients and helpers that commands use to talk to a cluster's nodes."""

@@ -1,6 +1,6 @@
-"""Calls to `kvapi.v1.Cluster`: to any node that answers, or to every node for its own view.
+"""A client for the `kvapi.v1.Cluster` service that calls either any reachable node or every node.
 
-Owns the turn from one node to the next. Key operations are the SDK's work, not this module's.
+Key operations go through the SDK instead. See `kvctl.remote.store`.
 """
 
 from __future__ import annotations
@@ -17,43 +17,48 @@ from kvctl.cli.errors import SILENT, CliError
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import nobody_answers
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 ATTEMPT_TIMEOUT_S_MIN = 0.5
-"""A node that is frozen takes connections and says nothing: the others must still get their turn."""
+"""The minimum timeout of one attempt.
+
+The total timeout is divided among the endpoints, because a frozen node accepts connections but never
+responds.
+"""
 MOVES_ON = ("UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED")
-"""Reasons that say nothing about the next node."""
+"""The error reasons that concern only one node, so that the next endpoint is worth trying."""
 
 
 class Member(NamedTuple):
-    """A node, as the cluster knows it."""
+    """The name and address of a cluster member."""
 
     name: str
     address: str
-    """ "host:port"."""
+    """The address as "host:port"."""
 
 
 class Admin(Channels):
-    """One command's conversation with a cluster; closes its connections at the end of a `with`."""
+    """The admin client of one command. Use it as a context manager to close its connections."""
 
     def __init__(self, endpoints: Sequence[str], timeout_s: float) -> None:
-        """`timeout_s` bounds the whole conversation."""
+        """Create a client whose calls together take at most `timeout_s` seconds."""
         super().__init__()
         self.endpoints = list(endpoints)
         self._deadline = time.monotonic() + timeout_s
         self._timeout_s = timeout_s
 
     def cluster(self, address: str) -> cluster_pb2_grpc.ClusterStub:
-        """The stub of one node."""
+        """Return a stub for the node at `address`."""
         return cluster_pb2_grpc.ClusterStub(self.channel(address))
 
     def any(
         self,
-        call: Callable[[cluster_pb2_grpc.ClusterStub, float], Answer],
+        call: Callable[[cluster_pb2_grpc.ClusterStub, float], Response],
         stub: Any = cluster_pb2_grpc.ClusterStub,
-    ) -> tuple[str, Answer]:
-        """The first node's answer: (address, answer). `call` gets a `stub` and a timeout in seconds.
+    ) -> tuple[str, Response]:
+        """Try the endpoints in order, and return the address and response of the first that responds.
 
-        A node that does not answer is passed over; any other failure is final. Raises Failure.
+        `call` receives an instance of `stub` and a timeout in seconds. Unreachable nodes are skipped, and any
+        other failure raises `CliError` immediately.
         """
         failure: CliError | None = None
         for left, address in zip(range(len(self.endpoints), 0, -1), self.endpoints, strict=True):
@@ -64,80 +69,86 @@ class Admin(Channels):
                 if failure.reason not in MOVES_ON:
                     raise failure from None
         assert failure is not None
-        _, _, why = failure.message.partition(SILENT)
-        if why:
-            raise nobody_answers(self.endpoints, why, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
+        _, _, cause = failure.message.partition(SILENT)
+        if cause:
+            raise nobody_answers(self.endpoints, cause, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
         if len(self.endpoints) > 1:
-            failure.message = (
-                f"none of {', '.join(self.endpoints)} answers; the last error: {failure.message}"
-            )
+            failure.message = f"none of {', '.join(self.endpoints)} responded; last error: {failure.message}"
         raise failure
 
     def each(
         self, addresses: Sequence[str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
     ) -> dict[str, Any]:
-        """Every node's own answer, asked at once: address -> answer, or the Failure. `call` returns a future.
+        """Call all addresses concurrently, and return the response or `CliError` of each.
 
-        Behind a forwarded port or a tunnel the addresses that nodes advertise may lead nowhere. A node that does not answer
-        there is asked at the endpoint that was given for it, if there is one.
+        `call` must return a future. Behind port forwarding or a tunnel, a node's advertised address may be
+        unreachable. Such a node is called again at the configured endpoint that leads to it, if there is one.
         """
-        answers = self._each({address: address for address in addresses}, call)
-        silent = {
+        responses = self._each({address: address for address in addresses}, call)
+        unreachable = {
             address
-            for address, answer in answers.items()
-            if isinstance(answer, CliError) and answer.reason in MOVES_ON
+            for address, response in responses.items()
+            if isinstance(response, CliError) and response.reason in MOVES_ON
         }
-        given = [endpoint for endpoint in self.endpoints if endpoint not in answers]
-        if silent and given:
+        given = [endpoint for endpoint in self.endpoints if endpoint not in responses]
+        if unreachable and given:
             request = cluster_pb2.StatusRequest()
             found = self._each(
-                {way: way for way in given}, lambda stub, wait_s: stub.Status.future(request, timeout=wait_s)
+                {route: route for route in given},
+                lambda stub, wait_s: stub.Status.future(request, timeout=wait_s),
             )
-            ways = {
-                status.node.address: way for way, status in found.items() if not isinstance(status, CliError)
+            routes = {
+                status.node.address: route
+                for route, status in found.items()
+                if not isinstance(status, CliError)
             }
-            answers |= self._each({address: ways[address] for address in silent if address in ways}, call)
-        return answers
+            responses |= self._each(
+                {address: routes[address] for address in unreachable if address in routes}, call
+            )
+        return responses
 
     def every(
         self,
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any],
         members: Iterable[cluster_pb2.Member] | None = None,
     ) -> dict[Member, Any]:
-        """The same for all `members`; by default those that the first node which answers knows.
+        """Call all `members` concurrently, and return the response or `CliError` of each.
 
-        Raises Failure if no node lists the members, or if access is denied and no node gives an answer. A denial by only some
-        nodes is returned like other failures, because a node that is cut off may have outdated rules.
+        By default, the member list comes from the first node that responds. A denial by only some nodes is
+        returned like any other failure, because a partitioned node may have outdated access rules.
+
+        Raises:
+            CliError: No node listed the members, or all calls failed and at least one was denied.
         """
-        known = [Member(one.name, one.address) for one in members or self.members()[1].members]
-        # (A lost node and its successor have one address.)
-        answers = self.each(list(dict.fromkeys(member.address for member in known)), call)
-        failures = [answer for answer in answers.values() if isinstance(answer, CliError)]
+        known = [Member(member.name, member.address) for member in members or self.members()[1].members]
+        # A lost node and its replacement share an address, so remove duplicates.
+        responses = self.each(list(dict.fromkeys(member.address for member in known)), call)
+        failures = [response for response in responses.values() if isinstance(response, CliError)]
         denials = [failure for failure in failures if failure.is_denial]
-        if denials and len(failures) == len(answers):
+        if denials and len(failures) == len(responses):
             raise denials[0]
-        return {member: answers[member.address] for member in known}
+        return {member: responses[member.address] for member in known}
 
     def _each(
-        self, ways: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
+        self, routes: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
     ) -> dict[str, Any]:
-        """The answers of nodes, by address, each asked at the address beside it."""
+        """Call nodes concurrently. `routes` maps each node's address to the endpoint to call it at."""
         timeout_s = min(self._remaining_s(), max(ATTEMPT_TIMEOUT_S_MIN, self._timeout_s / 2))
-        futures = {address: call(self.cluster(way), timeout_s) for address, way in ways.items()}
-        answers: dict[str, Any] = {}
+        futures = {address: call(self.cluster(route), timeout_s) for address, route in routes.items()}
+        responses: dict[str, Any] = {}
         for address, future in futures.items():
             try:
-                answers[address] = future.result()
+                responses[address] = future.result()
             except grpc.RpcError as error:
-                answers[address] = self.failure_of(error, address)
-        return answers
+                responses[address] = self.failure_of(error, address)
+        return responses
 
     def members(self) -> tuple[str, cluster_pb2.MembersResponse]:
-        """The members, as the first node that answers sees them: (its address, answer)."""
+        """Return the address of the first node that responds, and its list of members."""
         return self.any(lambda stub, timeout_s: stub.Members(cluster_pb2.MembersRequest(), timeout=timeout_s))
 
     def topology(self) -> cluster_pb2.TopologyResponse:
-        """The shard map, as the first node that answers sees it."""
+        """Return the shard map from the first node that responds."""
         return self.any(
             lambda stub, timeout_s: stub.Topology(cluster_pb2.TopologyRequest(), timeout=timeout_s)
         )[1]
@@ -146,6 +157,6 @@ class Admin(Channels):
         return max(0.001, self._deadline - time.monotonic())
 
     def _attempt_timeout_s(self, endpoints_left: int) -> float:
-        """A fair part of the time that is left."""
+        """Divide the remaining time among the remaining endpoints."""
         remaining = self._remaining_s()
         return min(remaining, max(ATTEMPT_TIMEOUT_S_MIN, remaining / endpoints_left))

@@ -1,4 +1,4 @@
-"""One moment of a cluster, read from its nodes: for `kvctl backup` and `kvctl export`."""
+"""Streams a consistent snapshot of the cluster's keys, for `kvctl backup` and `kvctl export`."""
 
 from __future__ import annotations
 
@@ -18,36 +18,37 @@ from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.options import Context
 from kvctl.remote.channels import Channels
 
-PATIENCE_S = 30.0
-"""For each step, unless --timeout says otherwise: an election, or a busy moment, fails no backup."""
+STEP_TIMEOUT_S = 30.0
+"""The default timeout of each step. It is long enough that an election does not fail a backup."""
 PAUSE_S = 0.5
-SHARDS_AT_ONCE = 2
+CONCURRENT_SHARDS = 2
 HEARTBEAT_INTERVAL_S = 1.0
 
 
 class BackupStream(Channels):
-    """For a `with`. Everything raises `CliError`."""
+    """Begins a backup and reads its chunks at a limited rate.
+
+    Use it as a context manager. The constructor and the iterators raise `CliError`.
+    """
 
     def __init__(
-        self, call: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0
+        self, context: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0
     ) -> None:
         super().__init__()
-        self._patience_s = call.timeout_given_s or PATIENCE_S
+        self._step_timeout_s = context.timeout_given_s or STEP_TIMEOUT_S
         self._bytes_per_s = bytes_per_s
         self._due = time.monotonic()
-        with call.admin() as admin:
+        with context.admin() as admin:
             first, _ = admin.members()
             self._addresses = cycle([first, *(address for address in admin.endpoints if address != first)])
         try:
-            self.begun = self._ask(
+            self.begun = self._call_with_retries(
                 self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms)
             )
         except CliError as failure:
             super().close()
             if failure.code is ExitCode.UNAVAILABLE:
-                failure.hint = (
-                    "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
-                )
+                failure.hint = "check kvctl health; distant or busy nodes need a longer --pause-ms"
             raise
         self.shards = range(len(self.begun.header.cut))
         self._closed = threading.Event()
@@ -57,7 +58,7 @@ class BackupStream(Channels):
         self._heartbeats.start()
 
     def _begin_at_next_node(self, request: backup_pb2.BeginBackupRequest, timeout: float) -> Any:
-        """Use another endpoint for each attempt, since one node may refuse what the others can do."""
+        """Begin the backup at the next endpoint, since another node may succeed where one has failed."""
         self._address = next(self._addresses)
         self._stub = backup_pb2_grpc.BackupStub(self.channel(self._address))
         return self._stub.BeginBackup(request, timeout=timeout)
@@ -70,7 +71,7 @@ class BackupStream(Channels):
                 self._stub.KeepBackup(request, timeout=HEARTBEAT_INTERVAL_S)
 
     def close(self) -> None:
-        """Lets the nodes forget it, which they would do by themselves."""
+        """End the backup, so that the nodes release it before it expires, and close the connections."""
         self._closed.set()
         with contextlib.suppress(grpc.RpcError):
             self._stub.EndBackup(backup_pb2.EndBackupRequest(backup=self.begun.backup), timeout=1.0)
@@ -78,28 +79,36 @@ class BackupStream(Channels):
         super().close()
 
     def of_shard(self, shard: int) -> Iterator[backup_pb2.BackupChunk]:
-        """Its keys, in order."""
+        """Yield the chunks of one shard in key order."""
         return self._read([shard])
 
     def __iter__(self) -> Iterator[backup_pb2.BackupChunk]:
-        """The keys of all shards."""
+        """Yield the chunks of all shards."""
         return self._read(list(self.shards))
 
     def _read(self, shards: list[int]) -> Iterator[backup_pb2.BackupChunk]:
         waiting = deque(
             backup_pb2.ReadBackupRequest(backup=self.begun.backup, shard=shard) for shard in shards
         )
-        asked: deque[tuple[backup_pb2.ReadBackupRequest, Any]] = deque()
-        while waiting or asked:
-            while waiting and len(asked) < SHARDS_AT_ONCE:
+        in_flight: deque[tuple[backup_pb2.ReadBackupRequest, Any]] = deque()
+        while waiting or in_flight:
+            while waiting and len(in_flight) < CONCURRENT_SHARDS:
                 request = waiting.popleft()
-                asked.append((request, self._stub.ReadBackup.future(request, timeout=self._patience_s)))
-            request, future = asked.popleft()
-            response = self._ask(self._stub.ReadBackup, request) if future.exception() else future.result()
-            if not is_well_formed(
-                response.chunk
-            ):  # A backup with it could not be restored, and an export would lack keys.
-                message = f"shard {request.shard} sent a chunk whose columns differ in length; upgrade the nodes and try again"
+                in_flight.append(
+                    (request, self._stub.ReadBackup.future(request, timeout=self._step_timeout_s))
+                )
+            request, future = in_flight.popleft()
+            response = (
+                self._call_with_retries(self._stub.ReadBackup, request)
+                if future.exception()
+                else future.result()
+            )
+            # A backup with such a chunk could not be restored, and an export would lack keys.
+            if not is_well_formed(response.chunk):
+                message = (
+                    f"shard {request.shard} sent a chunk whose columns differ in length; "
+                    "upgrade the nodes and try again"
+                )
                 raise CliError(ExitCode.INTERNAL, "INTERNAL", message)
             if not response.done:
                 request.number += 1
@@ -108,15 +117,16 @@ class BackupStream(Channels):
             self._due = max(self._due + response.ByteSize() / self._bytes_per_s, now := time.monotonic())
             time.sleep(self._due - now)
 
-    def _ask(self, method: Any, request: Any) -> Any:
-        until = time.monotonic() + self._patience_s
+    def _call_with_retries(self, method: Any, request: Any) -> Any:
+        deadline = time.monotonic() + self._step_timeout_s
         while True:
             try:
-                return method(request, timeout=self._patience_s)
+                return method(request, timeout=self._step_timeout_s)
             except grpc.RpcError as error:
                 failure = self.failure_of(error, self._address)
-            if failure.metadata.get("field") == "backup":  # A node has lost it: no fault of the arguments.
+            # A node has lost the backup. This is not a usage error.
+            if failure.metadata.get("field") == "backup":
                 raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", failure.message)
-            if failure.code is not ExitCode.UNAVAILABLE or time.monotonic() + PAUSE_S >= until:
+            if failure.code is not ExitCode.UNAVAILABLE or time.monotonic() + PAUSE_S >= deadline:
                 raise failure
             time.sleep(PAUSE_S)

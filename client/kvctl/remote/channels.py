@@ -1,4 +1,4 @@
-"""Connections to nodes, by address, for as long as a command talks to them."""
+"""A cache of gRPC channels to nodes, which lasts for one command."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ OPTIONS: list[tuple[str, Any]] = [
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
     ("grpc.use_local_subchannel_pool", 1),
 ]
-"""A node that is just starting refuses connections for a moment: ask again soon. An attempt to connect may take a second."""
+"""Channel options that reconnect quickly, because a starting node briefly refuses connections.
+
+In gRPC, `min_reconnect_backoff_ms` is the time allowed for one connection attempt.
+"""
 
 
 class Channels:
-    """One connection a node, made when it is wanted, closed at the end of a `with`."""
+    """Opens one channel per address on demand, and closes them all when used as a context manager."""
 
     def __init__(self) -> None:
         self._channels: dict[str, grpc.Channel] = {}
@@ -45,11 +48,11 @@ class Channels:
         self._channels.clear()
 
     def failure_of(self, error: grpc.RpcError, address: str) -> CliError:
-        """Return the failure that a failed call to the node at `address` means."""
+        """Convert a failed RPC to the node at `address` to a `CliError`."""
         return from_rpc_error(error, address, self._channels.get(address))
 
     def channel(self, address: str) -> grpc.Channel:
-        """To the node at "host:port"."""
+        """Return the channel to the node at "host:port", opening it if necessary."""
         if address not in self._channels:
             try:
                 open_with = partial(blocking_channel, address, OPTIONS)

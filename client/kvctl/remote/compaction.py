@@ -1,4 +1,4 @@
-"""Compacts one node's store and follows its progress, for `kvctl node compact`. Prints nothing."""
+"""Compacts one node's store and polls its progress, for `kvctl node compact`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def compact(admin: Admin, member: Member) -> Iterator[cluster_pb2.StatusResponse
     """Start a compaction on `member`, and yield the node's status until it has finished.
 
     Raises:
-        Failure: The node rejected or abandoned the compaction, restarted, or does not answer.
+        CliError: The node rejected or abandoned the compaction, restarted, or is unreachable.
     """
     stub = admin.cluster(member.address)
     try:

@@ -1,7 +1,7 @@
-"""Why no node answers: nothing listens there, nobody knows the host, or somebody listens who is not a node.
+"""Diagnoses why a command could not reach any node.
 
-Owns one short look at each address after a command has failed there: what gRPC says of it tells none of these apart. It sends
-nothing but greetings: HTTP/2's, HTTP/1's, TLS's.
+gRPC's errors do not distinguish a closed port, an unknown host and a different service. After a failure, this
+module briefly probes each address with an HTTP/2 preface, an HTTP/1 request and a TLS handshake.
 """
 
 from __future__ import annotations
@@ -17,138 +17,145 @@ from kvcommon.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, expl
 from kvctl.cli.errors import CliError, ExitCode
 
 NOT_THERE = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
-"""Why an SDK could not even learn the cluster's map: reasons to look at the addresses."""
-LOOK_S_MAX = 0.5
-"""For each step of it; a node answers at once."""
-ANSWER_SIZE_BYTES_MAX = 1 << 16
+"""The SDK's error reasons that suggest a connection problem, for which the addresses are probed."""
+PROBE_TIMEOUT_S = 0.5
+"""The timeout of each step of a probe."""
+REPLY_SIZE_BYTES_MAX = 1 << 16
 HTTP_2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-"""How gRPC begins: the preface and SETTINGS, which are answered with SETTINGS (RFC 9113, 3.4)."""
+"""The HTTP/2 preface and a SETTINGS frame, to which a gRPC server replies with SETTINGS (RFC 9113, 3.4)."""
 HTTP_1 = b"GET /metrics HTTP/1.1\r\nHost: kvctl\r\nConnection: close\r\n\r\n"
-"""Second, as a node answers this, too."""
+"""An HTTP/1 request. It is tried second, because a node's gRPC port also replies to it."""
 
 REFUSED = "connection refused"
 UNKNOWN_HOST = "the host name does not resolve"
-HOST_SILENT = "the host does not answer"
-SILENT = "it accepts connections but does not answer"
-METRICS = "it serves a node's metrics, not its gRPC"
+HOST_SILENT = "the host does not respond"
+SILENT = "it accepts connections but does not respond"
+METRICS = "it is a node's metrics port, not its gRPC port"
 HTTP = "it speaks HTTP/1, not gRPC"
 TLS = "it speaks only TLS"
 STRANGER = "it speaks another protocol, not gRPC"
 
 ADVICE = {
-    UNKNOWN_HOST: "check its spelling, or give an IP address: --endpoints 10.0.0.1:7401",
-    SILENT: "does the node hang, or is this another service? See the node's log",
-    TLS: "if it is a node: --credentials DIR",
-} | dict.fromkeys(
-    (METRICS, HTTP, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT"
-)
-STARTED = (
-    "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
+    UNKNOWN_HOST: "check the spelling, or use an IP address: --endpoints 10.0.0.1:7401",
+    SILENT: "the node may be hung, or this may be another service; see the node's log",
+    TLS: "if this is a kvnode, pass --credentials DIR",
+} | dict.fromkeys((METRICS, HTTP, STRANGER), "pass the node's node.listen address: --endpoints HOST:PORT")
+DEFAULT_ADVICE = (
+    "start a playground with kvctl cluster up, check it with kvctl cluster status, or pass other --endpoints"
 )
 
 
 def nobody_answers(
-    endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = ""
+    endpoints: Sequence[str], transport_error: str, reason: str = "UNAVAILABLE", tls_advice: str = ""
 ) -> CliError:
-    """Return the failure for a command that could reach none of its nodes.
+    """Probe the endpoints, and return the error for a command that could reach none of them.
 
-    `why` is the transport's explanation, which is shown for an address where nothing else is found. `tls_advice` is set if
-    that explanation is a failure of TLS.
+    `transport_error` is shown for an endpoint where the probe finds nothing wrong. `tls_advice` is set if
+    that error is a TLS failure.
     """
-    with ThreadPoolExecutor(len(endpoints)) as looking:
-        findings = list(looking.map(look_at, endpoints))
-    # A busy node may delay a handshake beyond LOOK_S_MAX, so silence says less than a failure of TLS that the command saw.
+    with ThreadPoolExecutor(len(endpoints)) as executor:
+        findings = list(executor.map(look_at, endpoints))
+    # A busy node may delay a handshake beyond PROBE_TIMEOUT_S, so a TLS failure that the command saw takes
+    # precedence over a probe that timed out.
     findings = [
-        TlsProblem(why, tls_advice) if tls_advice and found in ("", SILENT) else found or why
+        TlsProblem(transport_error, tls_advice)
+        if tls_advice and found in ("", SILENT)
+        else found or transport_error
         for found in findings
     ]
     causes = [found.cause if isinstance(found, TlsProblem) else found for found in findings]
     if len(set(causes)) == 1:
-        message = f"no node answers at {', '.join(endpoints)}: {causes[0]}"
+        message = f"cannot reach a node at {', '.join(endpoints)}: {causes[0]}"
     else:
         each = (f"at {endpoint} {cause}" for endpoint, cause in zip(endpoints, causes, strict=True))
-        message = f"no node answers: {'; '.join(each)}"
+        message = f"cannot reach any node: {'; '.join(each)}"
     hints = (found.advice if isinstance(found, TlsProblem) else ADVICE.get(found) for found in findings)
-    return CliError(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), STARTED))
+    return CliError(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), DEFAULT_ADVICE))
 
 
 def look_at(endpoint: str) -> str | TlsProblem:
-    """Return what is wrong with an address, or "" if a gRPC server accepts the connection."""
+    """Return the problem with an endpoint, or "" if a gRPC server accepts the connection."""
     credentials = Credentials.of_environment()
     try:
-        if credentials.authorities and (found := _look_with_credentials(endpoint, credentials)) is not None:
+        if credentials.authorities and (found := _probe_tls(endpoint, credentials)) is not None:
             return found
-        if _is_settings(_answer(endpoint, HTTP_2) or b""):
+        if _is_settings(_exchange(endpoint, HTTP_2) or b""):
             return NO_TLS if credentials.authorities else ""
-        answer = _answer(endpoint, HTTP_1)
+        reply = _exchange(endpoint, HTTP_1)
     except ConnectionRefusedError:
         return REFUSED
     except socket.gaierror:
         return UNKNOWN_HOST
     except OSError as error:
         return HOST_SILENT if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()
-    if answer is None:
+    if reply is None:
         return SILENT
-    if answer.startswith(b"HTTP/1."):
-        return METRICS if b"\nkvnode_" in answer else HTTP
+    if reply.startswith(b"HTTP/1."):
+        return METRICS if b"\nkvnode_" in reply else HTTP
     return TLS if _speaks_tls(endpoint) else STRANGER
 
 
-def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem | None:
-    """Do the same over TLS. Return None if the server does not speak TLS. Raises OSError without a connection."""
+def _probe_tls(endpoint: str, credentials: Credentials) -> str | TlsProblem | None:
+    """Probe over TLS. Return None if the server does not speak TLS. Raise OSError if connecting fails."""
     import kvwire
     from kvcommon.transport import channel_credentials
 
-    loaded = channel_credentials(kvwire, own)
+    loaded = channel_credentials(kvwire, credentials)
     with _connect(endpoint) as connection:
         try:
             secure = loaded.context.wrap_socket(
-                connection, server_hostname=node_dns_name("", own.required_trust_domain)
+                connection, server_hostname=node_dns_name("", credentials.required_trust_domain)
             )
         except TimeoutError:
             return SILENT
         except OSError as error:
-            problem = explain_tls_failure(str(error), own) if isinstance(error, ssl.SSLError) else None
+            problem = (
+                explain_tls_failure(str(error), credentials) if isinstance(error, ssl.SSLError) else None
+            )
             return None if problem is NO_TLS else problem
     with secure:
-        try:  # In TLS 1.3, the server checks the client's certificate after the client has finished its handshake.
+        try:  # In TLS 1.3, the server checks the client's certificate after the client's handshake is done.
             loaded.check_server(secure)
             secure.sendall(HTTP_2)
-            return "" if secure.recv(1) else explain_tls_failure(CLOSED_AFTER_HANDSHAKE, own)
+            return "" if secure.recv(1) else explain_tls_failure(CLOSED_AFTER_HANDSHAKE, credentials)
         except TimeoutError:
             return SILENT
         except OSError as error:
-            return explain_tls_failure(f"{CLOSED_AFTER_HANDSHAKE}: {error}", own)
+            return explain_tls_failure(f"{CLOSED_AFTER_HANDSHAKE}: {error}", credentials)
 
 
 def _connect(endpoint: str) -> socket.socket:
     host, _, port = endpoint.rpartition(":")
-    return socket.create_connection((host.strip("[]"), int(port)), timeout=LOOK_S_MAX)
+    return socket.create_connection((host.strip("[]"), int(port)), timeout=PROBE_TIMEOUT_S)
 
 
-def _is_settings(answer: bytes) -> bool:
-    return answer[3:4] == b"\x04" and answer[5:9] == bytes(4)  # The frame's type, and stream 0.
+def _is_settings(reply: bytes) -> bool:
+    return reply[3:4] == b"\x04" and reply[5:9] == bytes(4)  # The frame's type, and stream 0.
 
 
-def _answer(endpoint: str, request: bytes) -> bytes | None:
-    """The beginning of what comes back, empty if it hangs up; None: nothing comes. Raises OSError without a connection."""
-    answer = b""
+def _exchange(endpoint: str, request: bytes) -> bytes | None:
+    """Send `request` and return the start of the reply.
+
+    The result is empty if the server closes the connection, and None on a timeout. Raises OSError if
+    connecting fails.
+    """
+    reply = b""
     with _connect(endpoint) as connection:
         try:
             connection.sendall(request)
-            while len(answer) < ANSWER_SIZE_BYTES_MAX and (more := connection.recv(ANSWER_SIZE_BYTES_MAX)):
-                answer += more
-                if _is_settings(answer):
-                    break  # it will go on to wait for requests
+            while len(reply) < REPLY_SIZE_BYTES_MAX and (more := connection.recv(REPLY_SIZE_BYTES_MAX)):
+                reply += more
+                if _is_settings(reply):
+                    break  # An HTTP/2 server now waits for requests.
         except TimeoutError:
-            return answer or None
+            return reply or None
         except OSError:
-            pass  # it hung up
-    return answer
+            pass  # The server closed the connection.
+    return reply
 
 
 def _speaks_tls(endpoint: str) -> bool:
-    """Whether a handshake succeeds; whose certificate it is does not matter."""
+    """Return True if a TLS handshake succeeds, without verifying the certificate."""
     context = ssl.create_default_context()
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -1,6 +1,6 @@
-"""`kvctl del --prefix`: which keys would go, and how they go.
+"""Previews and deletes the keys with a prefix, for `kvctl del --prefix`.
 
-Owns the batches. Asks nobody and prints nothing. The keys are not one snapshot: those that are written meanwhile may stay.
+Keys are deleted in batches, not atomically. Keys that are written concurrently may remain.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
     from kvclient import Client
 
 BATCH_KEYS = 1_000
-NAMED_MAX = 3
-"""Keys that are named before they go."""
+PREVIEW_KEYS = 3
+"""The number of keys that the preview lists."""
 
 
 def keys_text(client: Client, prefix: bytes, count: int, encoding: Encoding) -> str:
-    """Some of the keys with a prefix, of which there are `count`: user/1, user/2, user/3 and 1,231 more."""
+    """List the first of the `count` keys with a prefix, such as "user/1, user/2, user/3 and 1,231 more"."""
     first = [
-        encoding.shorten(item.key) for item in client.range(prefix=prefix, limit=NAMED_MAX, keys_only=True)
+        encoding.shorten(item.key) for item in client.range(prefix=prefix, limit=PREVIEW_KEYS, keys_only=True)
     ]
     more = f" and {count - len(first):,} more" if count > len(first) else ""
     return ", ".join(first) + more
 
 
 def delete_all(client: Client, prefix: bytes) -> Iterator[int]:
-    """Delete all keys with a prefix; yields how many are gone, after each batch. Raises `KvError`."""
+    """Delete all keys with a prefix, and yield the running total after each batch. Raises `KvError`."""
     from kvclient import DeleteResult, KvError
 
     deleted = 0

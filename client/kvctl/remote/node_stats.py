@@ -1,7 +1,7 @@
-"""What a node tells of itself in figures: its metrics, and the finer histograms that it keeps of its requests.
+"""Combines a node's metrics with its request latency histograms, for `kvctl stats`.
 
-Owns which percentile is from where: those of requests from the histograms, as `kvctl latency` has them; the others from the
-metrics' buckets, as Prometheus has them.
+Request percentiles come from the fine-grained histograms and match `kvctl latency`. All other percentiles
+come from the metrics' buckets and match Prometheus.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from kvctl.traces.latency import CONSISTENCIES, NodeLatency
 
 
 class NodeStats(NodeMetrics):
-    """One node's answers, taken at about the same moment."""
+    """The metrics and latency histograms of one node, fetched at about the same time."""
 
     def __init__(
         self, stats: observability_pb2.StatsResponse, latency: observability_pb2.LatencyResponse
     ) -> None:
-        """Raises ValueError where the metrics are not OpenMetrics text."""
+        """Parse both responses. Raise ValueError if the metrics are not OpenMetrics text."""
         super().__init__(stats.metrics)
         self._latency = NodeLatency.of(latency)
         self.up_s = max(latency.at_ms - latency.since_ms, 0) / 1000
-        """For how long it has been counting: since its start."""
+        """The seconds that the counters cover, which is the node's uptime."""
 
     def since(self, earlier: Self | None) -> Self:
-        """What was added since earlier answers; unless the process is another one by now."""
+        """Subtract an earlier sample in place and return self. Nothing is subtracted after a restart."""
         self._latency = self._latency.since(None if earlier is None else earlier._latency)
         return super().since(earlier)
 
     def request_percentile(
         self, percent: float, operations: Collection[str], consistency: str
     ) -> float | None:
-        """How long requests took, seconds; None: there were none."""
+        """Return a percentile of the request latency in seconds, or None if there were no requests."""
         found = merged(
             histogram
             for (operation, number, stage), histogram in self._latency.series.items()

@@ -1,6 +1,6 @@
-"""Asks every node of a cluster what it thinks, for readiness checks and status tables.
+"""Queries each node of a cluster for its own view, for readiness checks and status tables.
 
-Never changes anything, never follows redirects: it wants each node's own answer.
+The calls are read-only and never follow redirects.
 """
 
 from __future__ import annotations
@@ -16,31 +16,33 @@ from kvctl.remote.channels import Channels
 
 
 class ClusterProbe(Channels):
-    """Asks nodes by name; a node that does not answer in time is simply absent from the result."""
+    """Queries nodes by name. Nodes that do not respond in time are omitted from the results."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
-        """`addresses`: node name -> "host:port"."""
+        """Create a probe. `addresses` maps node names to "host:port"."""
         super().__init__()
         self.addresses = dict(addresses)
         self.failures: dict[str, CliError] = {}
-        """By node name, why the last call to the node failed."""
+        """The error of the last call to each node, if that call failed."""
 
     def status(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, cluster_pb2.StatusResponse]:
-        """`Cluster.Status` of each node that answers within `timeout_s` seconds; all are asked at once."""
-        return self._ask(
+        """Call `Cluster.Status` concurrently, and return the responses that arrive within `timeout_s`
+        seconds.
+        """
+        return self._call_all(
             names, lambda stub: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)
         )
 
     def topology(
         self, names: Iterable[str], timeout_s: float = 1.0
     ) -> dict[str, cluster_pb2.TopologyResponse]:
-        """`Cluster.Topology` as each node that answers sees it."""
-        return self._ask(
+        """Call `Cluster.Topology` concurrently, and return the responses by node name."""
+        return self._call_all(
             names, lambda stub: stub.Topology.future(cluster_pb2.TopologyRequest(), timeout=timeout_s)
         )
 
     def waiting(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, str]:
-        """Nodes that run and belong to no cluster yet, with what they wait for."""
+        """Return the nodes that are running but have not joined a cluster, each with the reason."""
         found = {}
         for name in names:
             stub = cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))
@@ -52,29 +54,31 @@ class ClusterProbe(Channels):
                     found[name] = failure.message
         return found
 
-    def _ask(
+    def _call_all(
         self, names: Iterable[str], call: Callable[[cluster_pb2_grpc.ClusterStub], Any]
     ) -> dict[str, Any]:
         futures = {
             name: call(cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))) for name in names
         }
-        answers: dict[str, Any] = {}
+        responses: dict[str, Any] = {}
         for name, future in futures.items():
             try:
-                answers[name] = future.result()
+                responses[name] = future.result()
                 self.failures.pop(name, None)
             except grpc.RpcError as error:
                 self.failures[name] = self.failure_of(error, self.addresses[name])
-        return answers
+        return responses
 
 
 def missing_to_serve(
     names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse], shards: int
 ) -> list[str]:
-    """What a cluster still lacks, in words; empty when it serves: every node answers, every shard has a leader, and all
-    its replicas know the same one. (A node without a replica of the shard only guesses.)
+    """Return the reasons why the cluster is not ready, or an empty list if it is.
+
+    A cluster is ready when every node responds and all replicas of each shard agree on a leader. A node's
+    view of a shard that it does not host is only a guess, and is ignored.
     """
-    missing = [f"{name} does not answer" for name in names if name not in views]
+    missing = [f"{name} does not respond" for name in names if name not in views]
     leaders: dict[int, set[str]] = {shard: set() for shard in range(shards)}
     for name, view in views.items():
         for placement in view.shards:
@@ -83,15 +87,16 @@ def missing_to_serve(
     leaderless = [str(shard) for shard, known in sorted(leaders.items()) if not known or "" in known]
     disputed = [str(shard) for shard, known in sorted(leaders.items()) if len(known) > 1 and "" not in known]
     if leaderless and views:
-        missing.append(f"no leader known everywhere for shard {', '.join(leaderless)}")
+        missing.append(f"not all replicas know a leader for shard {', '.join(leaderless)}")
     if disputed:
-        missing.append(f"nodes name different leaders for shard {', '.join(disputed)}")
+        missing.append(f"replicas disagree on the leader of shard {', '.join(disputed)}")
     return missing
 
 
 def shards_behind(name: str, statuses: Mapping[str, cluster_pb2.StatusResponse]) -> list[int]:
-    """Shards in which a node has applied less than their leader (`statuses` of the leaders taken before the node's own).
-    A shard without a known leader counts as behind.
+    """Return the shards in which a node has applied fewer entries than the leader, or that have no leader.
+
+    The leaders' entries in `statuses` must have been fetched before the node's own.
     """
     applied_by_leader: dict[int, int] = {}
     for status in statuses.values():

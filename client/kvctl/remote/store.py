@@ -1,7 +1,4 @@
-"""A command's connection to the store: the SDK's blocking client, with failures in kvctl's words.
-
-Owns which failures mean that there is no cluster. What is read and written is `kvctl.commands.keys`.
-"""
+"""Opens the SDK's blocking client for a command, and converts the SDK's errors to `CliError`."""
 
 from __future__ import annotations
 
@@ -17,31 +14,31 @@ if TYPE_CHECKING:
     from kvclient import Client, KvError
 
 _KEY_IN_PYTHON = re.compile(r"\bkey b(['\"])")
-"""As nodes name the keys of a transaction."""
+"""Matches the Python bytes literal in which a node's error message quotes a transaction's key."""
 
 
 @contextmanager
-def open_client(call: Context, *, waits_for_cluster: bool = False) -> Iterator[Client]:
-    """Yield a client of the SDK, and turn its errors into failures.
+def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterator[Client]:
+    """Yield a connected SDK client, and convert its errors to `CliError`.
 
-    With `waits_for_cluster`, it is no failure yet that the nodes are down. The caller's own operation keeps trying.
+    With `waits_for_cluster`, unreachable nodes are not an error yet, because the caller's operation retries.
     """
     import kvclient
     from kvclient.errors import TLS_ADVICE
     from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
-    endpoints = call.endpoints
+    endpoints = context.endpoints
     try:
-        client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={call.timeout_s}")
+        client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={context.timeout_s}")
     except kvclient.KvError as error:
-        raise failure_of(error, call) from None
+        raise failure_of(error, context) from None
     try:
         client.open()
     except kvclient.KvError as error:
         tls_advice = error.metadata.get(TLS_ADVICE, "")
         if error.reason not in NOT_THERE:
             client.close()
-            raise failure_of(error, call) from None
+            raise failure_of(error, context) from None
         if tls_advice or not waits_for_cluster:
             client.close()
             raise nobody_answers(endpoints, error.message.rstrip("."), error.reason, tls_advice) from None
@@ -49,15 +46,15 @@ def open_client(call: Context, *, waits_for_cluster: bool = False) -> Iterator[C
         with closing(client):
             yield client
     except kvclient.KvError as error:
-        raise failure_of(error, call) from None
+        raise failure_of(error, context) from None
 
 
-def failure_of(error: KvError, call: Context) -> CliError:
-    """What an exception of the SDK means."""
+def failure_of(error: KvError, context: Context) -> CliError:
+    """Convert an SDK error to a `CliError` that names the key and the node."""
     message = error.message.rstrip(".")
     about = []
     if error.key is not None:
-        key = f"key '{call.encoding.encode(error.key)}'"
+        key = f"key '{context.encoding.encode(error.key)}'"
         message = message.replace(f"key {error.key!r}", key)
         about += [key] if key not in message else []
     message = _KEY_IN_PYTHON.sub(r"key \1", message)

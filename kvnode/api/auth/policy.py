@@ -219,7 +219,7 @@ POLICIES: Mapping[str, MethodPolicy] = {
 }
 LACKS = {
     "write": "that takes a role that writes",
-    "operate": "that takes a role with --operate",
+    "operate": "that takes a role with --operator",
     "admin": "that takes the role admin",
     "peer": "only nodes do",
     "nobody": "nobody may",

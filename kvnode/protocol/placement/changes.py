@@ -277,7 +277,7 @@ def _let_go(
     if not wanted and after.voters < before.voters:
         raise ChangeRefused(
             f"{before.voters} copies need {before.voters} nodes and {len(left)} would be left: add one first, or say "
-            f"--copies {after.voters}"
+            f"--replication-factor {after.voters}"
         )
     _check_majorities(cluster_map, member.name, view)
     changed = next(one for one in following.members if one.name == member.name)

@@ -1,4 +1,4 @@
-"""`kvctl locate | status | members | topology | transfer | superseded | events`, against a fake cluster over real gRPC."""
+"""`kvctl locate | status | liveness | topology | transfer-leader | superseded | events`, against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -118,20 +118,20 @@ def test_status_is_refreshed_and_survives_a_silent_cluster(
     answers = [json.loads(line) for line in result.out.splitlines()]
     assert (result.code, naps) == (130, [7, 7])
     assert [node["answers"] for node in answers[0]["nodes"]] == [True] * 3
-    assert "no node answers" in answers[1]["error"]
+    assert "cannot reach a node" in answers[1]["error"]
 
 
 def test_members_and_topology_show_the_cluster(run: Run, cluster: AdminCluster) -> None:
     """Members by name with their states; shards with their leaders."""
-    assert [line.split()[0] for line in run("members").out.splitlines()[2:]] == ["n1", "n2", "n3"]
-    assert run("members", "-o", "json").json["members"][2]["state"] == "ACTIVE"
+    assert [line.split()[0] for line in run("liveness").out.splitlines()[2:]] == ["n1", "n2", "n3"]
+    assert run("liveness", "-o", "json").json["members"][2]["state"] == "ACTIVE"
     assert [shard["leader"] for shard in run("topology", "-o", "json").json["shards"]] == cluster.leaders
     assert "Cluster fake" in run("topology").out
 
 
 def test_transfer_moves_a_leadership(run: Run, cluster: AdminCluster) -> None:
     """The answer names the new leader and its term."""
-    assert run("transfer", "2", "n1").out == "n1 leads shard 2 in term 2\n"
+    assert run("transfer-leader", "2", "n1").out == "n1 leads shard 2 in term 2\n"
     assert cluster.leaders[2] == "n1"
 
 
@@ -139,7 +139,7 @@ def test_transfer_to_the_present_leader_is_done_already(run: Run, cluster: Admin
     """What was asked for is so."""
     leader = cluster.leaders[2]
     assert leader is not None
-    assert run("transfer", "2", leader).out == f"{leader} leads it already: shard 2, term 1\n"
+    assert run("transfer-leader", "2", leader).out == f"{leader} already leads shard 2 in term 1\n"
 
 
 def test_superseded_lists_what_lost_and_counts_each_once(run: Run, cluster: AdminCluster) -> None:
@@ -176,7 +176,7 @@ def test_events_without_a_nodes_own_record_say_so(
     """What only it saw is missing."""
     monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # Nobody listens there.
     result = run("events", "-e", cluster.endpoints)
-    assert result.err.startswith("without n2's own record: ")
+    assert result.err.startswith("the events recorded by n2 are missing: ")
     assert "silent" in result.out
 
 

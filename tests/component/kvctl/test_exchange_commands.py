@@ -31,7 +31,7 @@ def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminClust
     file = tmp_path / "all.jsonl"
     assert run("export", "", str(file)).out.startswith("exported  3 keys in ")
     assert file.read_text().splitlines() == lines
-    assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "left_out": 0, "file": str(file)}
+    assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "skipped": 0, "file": str(file)}
 
 
 def test_export_that_fails_leaves_the_file_that_was_there(
@@ -103,7 +103,10 @@ def test_export_of_a_prefix_that_looks_like_a_file_says_so(run: Run, cluster: Ad
     run("put", "k", "v")
     result = run("export", "all.jsonl")
     assert result.out == ""
-    assert "no key begins with 'all.jsonl'; all keys into a file: kvctl export '' FILE" in result.err
+    assert (
+        "no key has the prefix 'all.jsonl'; to export all keys to a file, run kvctl export '' FILE"
+        in result.err
+    )
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
@@ -128,7 +131,9 @@ def test_import_from_a_line_behind_the_end_is_an_error(
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "a", "value": "1"}\n{"key": "b", "value": "2"}')
     assert run("import", str(file), "--from-line", "3").code == 0
-    assert "there is no line 4: that was all after line 2" in run("import", str(file), "--from-line", "4").err
+    assert (
+        "cannot start at line 4: the input ends at line 2" in run("import", str(file), "--from-line", "4").err
+    )
     assert run("range", "--count").out == "0\n"
 
 
@@ -140,8 +145,8 @@ def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(
     file.write_text('{"key": "a", "value": "1"}\n\n{"key": "b", "value": 2}\n{"key": "c", "value": "3"}\n')
     result = run("import", str(file))
     assert (result.code, result.out) == (2, "")
-    assert "error: line 3 has something else than text as value" in result.err
-    assert "everything before line 3 is written; to go on there: --from-line 3" in result.err
+    assert "error: line 3 has a value that is not a string" in result.err
+    assert "all lines before line 3 were imported; resume with --from-line 3" in result.err
     assert run("range", "--keys-only").out.split() == ["a"]
 
 
@@ -182,7 +187,7 @@ def test_import_that_is_interrupted_says_where_to_go_on(
     monkeypatch.setattr("kvctl.commands.import_export.PART_KEYS", 2)
     result = run("import", str(file))
     assert result.code == 130
-    assert "everything before line 5 is written; to go on there: --from-line 5" in result.err
+    assert "all lines before line 5 were imported; resume with --from-line 5" in result.err
     assert run("range", "--keys-only").out.split()[:4] == ["k0", "k1", "k2", "k3"]
 
 

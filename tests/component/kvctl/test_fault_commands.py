@@ -56,25 +56,25 @@ def test_link_both_ways_hurts_at_each_end_what_it_sends(run: Run, cluster: Fault
     assert (fault.duration_ms, fault.link.delay_ms, fault.link.jitter_ms) == (30_000, 50, 10)
     rows = [line.split("  ") for line in result.out.splitlines()]
     assert rows[0][0] == "NODE"
-    assert "requests to n2: 0.25 lost, 50 to 60 ms late" in result.out
+    assert "requests to n2: loss 0.25, 50 to 60 ms delay" in result.out
     assert "30.0 s" in result.out
 
 
 def test_link_one_way_is_the_named_nodes_affair(run: Run, cluster: FaultyCluster) -> None:
     """--direction, seen from the first node; without a peer it is every peer."""
-    assert run("fault", "link", "n1", "n2", "--cut", "--direction", "in").code == 0
-    assert run("fault", "link", "n3", "--cut", "--direction", "out").code == 0
+    assert run("fault", "link", "n1", "n2", "--drop-all", "--direction", "in").code == 0
+    assert run("fault", "link", "n3", "--drop-all", "--direction", "out").code == 0
     assert links(cluster) == {"n1": [("n2", IN, 1.0)], "n3": [("", OUT, 1.0)]}
 
 
 def test_link_to_a_node_that_does_not_answer_is_hurt_at_one_end(run: Run, cluster: FaultyCluster) -> None:
     """Both ways there, and the table says who was not reached."""
     cluster.stop("n2")
-    result = run("fault", "link", "n1", "n2", "--cut", "-o", "json")
+    result = run("fault", "link", "n1", "n2", "--drop-all", "-o", "json")
     assert result.code == 0
     assert links(cluster) == {"n1": [("n2", BOTH, 1.0)]}
     assert [fault["node"] for fault in result.json["faults"]] == ["n1"]
-    assert result.json["not_asked"] == {"n2": "does not answer"}
+    assert result.json["skipped"] == {"n2": "unreachable"}
 
 
 def test_partition_cuts_every_link_between_the_sides_at_both_ends(run: Run, cluster: FaultyCluster) -> None:
@@ -99,11 +99,11 @@ def test_partition_cuts_every_link_between_the_sides_at_both_ends(run: Run, clus
         ("partition", "n1", "n9"),
         ("partition", ","),
         ("link", "n1", "n2"),
-        ("link", "n1", "n1", "--cut"),
-        ("link", "n1", "n9", "--cut"),
-        ("link", "n1", "n2", "--cut", "--loss", "0.5"),
+        ("link", "n1", "n1", "--drop-all"),
+        ("link", "n1", "n9", "--drop-all"),
+        ("link", "n1", "n2", "--drop-all", "--loss", "0.5"),
         ("link", "n1", "n2", "--loss", "2"),
-        ("link", "n1", "n2", "--cut", "--for", "3601"),
+        ("link", "n1", "n2", "--drop-all", "--for", "3601"),
         ("link", "n1", "n2", "--delay", "-1"),
         ("disk", "n1"),
         ("disk", "n9", "--full"),
@@ -156,14 +156,15 @@ def test_list_shows_all_nodes_and_heal_ends_what_is_named(run: Run, cluster: Fau
     assert shown == [["NODE", "ID"], ["n1", "1"], ["n1", "2"], ["n2", "1"]]
     assert len(run("fault", "list", "-o", "json").json["faults"]) == 3
     assert (
-        run("fault", "heal", "n1", "--id", "2").out == "healed  n1  2  disk: each write and sync 5 ms late\n"
+        run("fault", "heal", "n1", "--id", "2").out
+        == "healed  n1  2  disk: 5 ms delay on each write and sync\n"
     )
     assert run("fault", "heal", "n1").out == "healed  n1  1  disk: full\n"
     assert list(cluster.injected) == ["n2"]
     assert run("fault", "heal", "-o", "json").json["healed"][0]["node"] == "n2"
     assert run("fault", "heal").out == "there was nothing to heal\n"
     cluster.stop("n3")
-    assert run("fault", "heal").out == "there was nothing to heal where somebody answered\n"
+    assert run("fault", "heal").out == "there was nothing to heal on the reachable nodes\n"
 
 
 def test_cluster_without_fault_injection_says_how_to_enable_it(
@@ -189,8 +190,8 @@ def test_node_without_fault_injection_stops_a_partition_before_it_begins(
         assert run("fault", "disk", "n1", "--full").code == 0
         plain = run("fault", "list", "-o", "json").json
         assert [fault["node"] for fault in plain["faults"]] == ["n1"]
-        assert list(plain["not_asked"]) == ["n3"]
-        assert "serves no faults" in run("fault", "list").out
+        assert list(plain["skipped"]) == ["n3"]
+        assert "fault injection is disabled" in run("fault", "list").out
 
 
 def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: FaultyCluster) -> None:
@@ -199,27 +200,27 @@ def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: F
     for arguments in (
         ("disk", "n3", "--full"),
         ("heal", "n3"),
-        ("link", "n3", "--cut", "--direction", "out"),
+        ("link", "n3", "--drop-all", "--direction", "out"),
     ):
         assert run("fault", *arguments).code == ExitCode.UNAVAILABLE
-    assert run("fault", "list", "-o", "json").json["not_asked"] == {"n3": "does not answer"}
+    assert run("fault", "list", "-o", "json").json["skipped"] == {"n3": "unreachable"}
     assert run("fault", "heal").code == 0
 
 
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
-        (cut("n2"), "link with n2: cut"),
-        (cut(direction="in"), "what comes from all nodes: cut"),
-        (link_fault("n2", delay_ms=50, direction="out"), "requests to n2: 50 ms late"),
-        (link_fault("n2", jitter_ms=5), "link with n2: 0 to 5 ms late"),
+        (cut("n2"), "link with n2: all dropped"),
+        (cut(direction="in"), "traffic from all nodes: all dropped"),
+        (link_fault("n2", delay_ms=50, direction="out"), "requests to n2: 50 ms delay"),
+        (link_fault("n2", jitter_ms=5), "link with n2: 0 to 5 ms delay"),
         (
             disk_fault(delay_ms=3, full=True, fail=True),
-            "disk: each write and sync 3 ms late, full, the next sync fails",
+            "disk: 3 ms delay on each write and sync, full, the next sync fails",
         ),
         (clock_fault(offset_ms=-5), "clock: 5 ms behind"),
-        (clock_fault(offset_ms=5, rate=1.01), "clock: 5 ms ahead, runs at 1.01"),
-        (fault_pb2.InjectedFault(), "unknown to this kvctl"),
+        (clock_fault(offset_ms=5, rate=1.01), "clock: 5 ms ahead, rate 1.01"),
+        (fault_pb2.InjectedFault(), "unknown kind of fault"),
     ],
 )
 def test_fault_in_words_says_what_is_wrong(fault: fault_pb2.InjectedFault, words: str) -> None:

@@ -56,7 +56,7 @@ def test_health_of_nodes_that_are_all_active_and_caught_up_has_no_problems() -> 
         "state": "ACTIVE",
         "leads": 0,
         "shards": 2,
-        "behind": 1_000,
+        "lag": 1_000,
     }
 
 
@@ -78,7 +78,9 @@ def test_health_with_a_lost_node_is_not_saved_by_its_successors_answer() -> None
     successor = answers["n3"]
     assert isinstance(successor, cluster_pb2.StatusResponse)
     successor.node.name = "n3~2"
-    assert judge(shape(), answers).problems == ["n3: is lost, and n3~2 is taking its place: kvctl node list"]
+    assert judge(shape(), answers).problems == [
+        "n3: the node is lost, and n3~2 is replacing it; see kvctl node list"
+    ]
 
 
 def test_health_with_a_silent_leader_names_node_and_shard() -> None:
@@ -133,7 +135,7 @@ def test_health_with_a_full_disk_says_so() -> None:
     full = answers["n3"]
     assert isinstance(full, cluster_pb2.StatusResponse)
     full.out_of_space = True
-    assert judge(shape(), answers).problems == ["n3 has no space: it refuses writes"]
+    assert judge(shape(), answers).problems == ["n3 is out of disk space and rejects writes"]
 
 
 def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> None:

@@ -1,4 +1,4 @@
-"""`kvctl put | get | del | cas | incr | range | operation`, against a fake cluster over real gRPC."""
+"""`kvctl put | get | del | cas | incr | range | write-status`, against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_bytes_that_do_not_decode_are_a_usage_error(
     """The error names the argument and its encoding."""
     result = run("put", text, "00", option)
     assert result.code == 2
-    assert f"KEY is not {option[2:]}: {text!r}; expected" in result.err
+    assert f"KEY is not valid {option[2:]}: {text!r}; expected" in result.err
     assert "fromhex" not in result.err
 
 
@@ -187,7 +187,7 @@ def test_delete_that_fails_halfway_says_how_far_it_was(
         node.refusals.append((lambda kind, key: (kind, key) == ("delete", b"a2"), NO_SPACE))
     result = run("del", "--prefix", "a", "--yes")
     assert result.code == 6
-    assert "Deleting ended after 2 keys" in result.err
+    assert "Deleting stopped after 2 keys" in result.err
     assert "key 'a2'" in result.err
     assert run("range", "--keys-only").out == "a2\n"
 
@@ -257,14 +257,14 @@ def test_incr_of_what_is_no_number_exits_with_2(run: Run, cluster: AdminCluster)
     result = run("incr", "k")
     assert result.code == 2
     assert "key 'k'" in result.err
-    assert "hint: numbers are whole" in result.err
+    assert "hint: the value must be a decimal integer" in result.err
 
 
 def test_incr_on_one_replica_prints_the_operation(run: Run, cluster: AdminCluster) -> None:
     """Nobody knows the sum yet."""
     result = run("incr", "k", "5", "-c", "eventual", "-o", "json").json
     assert (result["number"], result["acks"]) == (None, 1)
-    assert run("operation", result["operation_id"]).out == "applied  revision 1\n"
+    assert run("write-status", result["operation_id"]).out == "applied  revision 1\n"
     assert run("get", "k").out == "5\n"
 
 
@@ -275,16 +275,16 @@ def test_eventual_put_prints_the_operation_and_operation_tells_its_fate(
     cluster.holds_eventual = True
     accepted = run("put", "k", "v", "-c", "eventual", "-o", "json").json
     assert (accepted["revision"], accepted["acks"]) == (0, 1)
-    assert run("operation", accepted["operation_id"]).out == "pending\n"
+    assert run("write-status", accepted["operation_id"]).out == "pending\n"
     cluster.settle()
-    assert run("operation", accepted["operation_id"], "--wait").out == "applied  revision 1\n"
+    assert run("write-status", accepted["operation_id"], "--wait").out == "applied  revision 1\n"
 
 
 def test_operation_that_waits_in_vain_exits_with_4(run: Run, cluster: AdminCluster) -> None:
     """--wait is bounded by --timeout."""
     cluster.holds_eventual = True
     accepted = run("put", "k", "v", "-c", "eventual", "-o", "json").json
-    assert run("operation", accepted["operation_id"], "--wait", "--timeout", "0.1").code == 4
+    assert run("write-status", accepted["operation_id"], "--wait", "--timeout", "0.1").code == 4
 
 
 def test_operation_superseded_names_the_winner(run: Run, cluster: AdminCluster) -> None:
@@ -293,13 +293,13 @@ def test_operation_superseded_names_the_winner(run: Run, cluster: AdminCluster) 
     accepted = run("put", "k", "old", "-c", "eventual", "-o", "json").json
     run("put", "k", "new")
     cluster.settle()
-    result = run("operation", accepted["operation_id"])
+    result = run("write-status", accepted["operation_id"])
     assert (result.code, result.out) == (0, "superseded  revision 2  by revision 1 (strong write)\n")
 
 
 def test_operation_nobody_knows_exits_with_1(run: Run, cluster: AdminCluster) -> None:
     """An unknown id is not found."""
-    assert run("operation", "n1.99").code == 1
+    assert run("write-status", "n1.99").code == 1
 
 
 def test_range_lists_pages_and_counts(run: Run, cluster: AdminCluster) -> None:
@@ -385,7 +385,7 @@ def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.Mon
     monkeypatch.setattr("kvctl.cli.options.TIMEOUT_S", 3600.0)  # The command must not wait for its timeout.
     result = run("get", "k", "--endpoints", "127.0.0.1:9,127.0.0.1:11")
     assert result.code == 4
-    assert "no node answers at 127.0.0.1:9, 127.0.0.1:11: connection refused" in result.err
+    assert "cannot reach a node at 127.0.0.1:9, 127.0.0.1:11: connection refused" in result.err
     assert "kvctl cluster up" in result.err
 
 

@@ -84,7 +84,7 @@ def test_up_that_does_not_serve_in_time_says_what_is_missing(
 ) -> None:
     """A daemon that runs and never answers is named, and where to look."""
     monkeypatch.setattr(daemons, "DAEMON", ("/bin/sleep", "60"))
-    with pytest.raises(PlaygroundError, match="n1 does not answer") as caught:
+    with pytest.raises(PlaygroundError, match="n1 does not respond") as caught:
         Playground.create(directory, 1, free_base_port(1)).up(timeout_s=0.1)
     assert "log.jsonl" in caught.value.hint
 

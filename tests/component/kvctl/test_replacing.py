@@ -53,7 +53,7 @@ def test_group_that_cannot_be_kept_loses_its_access(target: Path, monkeypatch: p
     monkeypatch.chdir(target.parent)
     # Python 3.15 imports inspect late, which fails after the chroot.
     program = "import inspect, os, sys, pathlib, kvctl.atomic_write as r\nos.chroot('.'); os.seteuid(1234)\n"
-    program += "with r.replaced(pathlib.Path(sys.argv[1])): pass"
+    program += "with r.atomic_write(pathlib.Path(sys.argv[1])): pass"
     subprocess.run([sys.executable, "-c", program, target.name], check=True)
     assert (target.stat().st_uid, stat.S_IMODE(target.stat().st_mode)) == (1234, 0o600)
 

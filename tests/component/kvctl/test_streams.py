@@ -43,7 +43,7 @@ def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(
     """The write itself is done: the code says neither that it failed nor that nobody knows."""
     result = shell(f"kvctl put k v {where}")
     assert result.returncode == 9
-    assert result.stderr == f"error: the answer cannot be written to standard output: {why}\n"
+    assert result.stderr == f"error: cannot write to standard output: {why}\n"
     assert shell("kvctl get k").stdout == "v\n"
 
 

@@ -142,7 +142,7 @@ def test_run_of_a_file_that_is_named_like_no_command_needs_no_run(
 ) -> None:
     """`kvctl txn FILE`; what is neither a command nor a file is an error that names it."""
     assert run("txn", sale).out.startswith("else\n")
-    assert "no such command 'lsit'" in run("txn", "lsit").err
+    assert "No such command 'lsit'" in run("txn", "lsit").err
     assert "nowhere: no such file or directory" in run("txn", "run", "nowhere").err
 
 
@@ -263,7 +263,7 @@ def test_list_shows_the_keys_that_most_wait_for_first(run: Run, busy: AdminClust
     assert "wait for" not in run("txn", "list").out
     busy.nodes["n1"].hot_keys.append(cluster_pb2.HotKey(shard=1, key=b"a", for_locks=2))
     busy.nodes["n3"].hot_keys.append(cluster_pb2.HotKey(shard=2, key=b"stock/1", in_line=7, turn_ms=12))
-    lines = run("txn", "list").out.partition("Keys that transactions wait for")[2].splitlines()
+    lines = run("txn", "list").out.partition("Contended keys")[2].splitlines()
     assert [line.split() for line in lines if line][1:] == [
         ["stock/1", "2", "7", "12", "ms", "0"],
         ["a", "1", "0", "2"],
@@ -280,7 +280,7 @@ def test_list_where_a_node_is_silent_shows_the_others_and_says_so(run: Run, busy
         ["1", "COMMITTING"],
         ["2", "PREPARED"],
     ]
-    assert result.err == "no answer from n2: what only they know is missing\n"
+    assert result.err == "no response from n2; the result may be incomplete\n"
 
 
 def test_list_of_nodes_that_do_not_know_transactions_is_an_error(run: Run, busy: AdminCluster) -> None:
@@ -297,7 +297,7 @@ def test_show_tells_all_that_is_known_and_what_the_transaction_waits_for(
     result = run("txn", "show", UNDER_WAY)
     lines = result.out.splitlines()
     assert lines[:2] == [
-        "It is committed. It waits for shard 2 to apply its writes and give the locks back.",
+        "The transaction is committed. It is waiting for shard 2 to apply the writes and release the locks.",
         "Started 2023-11-14T22:13:20.000Z; its anchor is shard 1.",
     ]
     assert [line.split()[:4] for line in lines[3:6]] == [

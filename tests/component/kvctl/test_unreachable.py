@@ -23,7 +23,7 @@ from tests.support.kvctl_runner import Run
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a listener that a busy machine delays from being reported as silent."""
-    monkeypatch.setattr(connection_errors, "LOOK_S_MAX", 60.0)
+    monkeypatch.setattr(connection_errors, "PROBE_TIMEOUT_S", 60.0)
 
 
 @contextlib.contextmanager
@@ -88,7 +88,7 @@ def test_address_of_somebody_else_says_who_it_is(
 ) -> None:
     """None of them is a refused connection."""
     if said == connection_errors.SILENT:
-        monkeypatch.setattr(connection_errors, "LOOK_S_MAX", 0.05)
+        monkeypatch.setattr(connection_errors, "PROBE_TIMEOUT_S", 0.05)
     with listener(answer) as address:
         assert look_at(address) == said
 
@@ -104,18 +104,18 @@ async def test_address_of_a_node_is_right_on_both_transports(cluster: AdminClust
         await server.stop(None)
     address = f"127.0.0.1:{cluster.nodes['n1'].port}"
     assert look_at(address) == ""
-    assert nobody_answers([address], "it stops").message == f"no node answers at {address}: it stops"
+    assert nobody_answers([address], "it stops").message == f"cannot reach a node at {address}: it stops"
 
 
 def test_addresses_that_fail_differently_are_told_apart() -> None:
     """One reason is said once, for all."""
     assert nobody_answers(["127.0.0.1:9", "127.0.0.1:7"], "?").message == (
-        "no node answers at 127.0.0.1:9, 127.0.0.1:7: connection refused"
+        "cannot reach a node at 127.0.0.1:9, 127.0.0.1:7: connection refused"
     )
     with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
         failure = nobody_answers(["127.0.0.1:9", address], "?")
     assert failure.message == (
-        f"no node answers: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC"
+        f"cannot reach any node: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC"
     )
     assert "node.listen" in failure.hint
 
@@ -130,7 +130,7 @@ def test_bench_at_a_wrong_port_says_so(run: Run) -> None:
 def test_commands_at_an_unknown_host_or_a_wrong_port_say_so(run: Run) -> None:
     """Those that ask the cluster, and those that use the SDK."""
     with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
-        for command in (("members",), ("get", "key")):
+        for command in (("liveness",), ("get", "key")):
             result = run(*command, "-e", address)
             assert (result.code, "it speaks HTTP/1, not gRPC" in result.err) == (4, True)
             result = run(*command, "-e", "no-such-host.invalid:7401")

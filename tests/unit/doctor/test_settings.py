@@ -83,8 +83,14 @@ def test_setting_that_is_rarely_meant_is_pointed_out(
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"cluster__replication_factor": "1"}, "a cluster that runs has it changed by: kvctl node copies 3"),
-        ({"cluster__replication_factor": "2"}, "a cluster that runs has it changed by: kvctl node copies 3"),
+        (
+            {"cluster__replication_factor": "1"},
+            "a cluster that runs has it changed by: kvctl node replication-factor 3",
+        ),
+        (
+            {"cluster__replication_factor": "2"},
+            "a cluster that runs has it changed by: kvctl node replication-factor 3",
+        ),
         ({"cluster__shards": "5"}, "before the first start; it cannot be changed later"),
     ],
 )

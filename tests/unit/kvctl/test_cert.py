@@ -95,8 +95,8 @@ def test_file_that_is_no_authority_is_refused(tmp_path: Path) -> None:
     user = Issued("admin", ROOT)
     for text, words in (
         (ROOT.pem, "no PEM private key"),
-        (ROOT.pem + user.key_pem, "does not belong"),
-        (user.pem + user.key_pem, "not that of an authority"),
+        (ROOT.pem + user.key_pem, "does not match"),
+        (user.pem + user.key_pem, "not a CA certificate"),
     ):
         (tmp_path / "issuer.pem").write_bytes(text)
         with pytest.raises(CliError, match=words):
@@ -124,7 +124,7 @@ def test_rotation_between_a_root_and_its_intermediate_needs_a_trust_domain(
     below = Issued("orders", ROOT, is_intermediate=True)
     current, following = (below, ROOT) if upwards else (ROOT, below)
     authority = CertificateAuthority.create(tmp_path / "orders", issuer_file(tmp_path, current))
-    with pytest.raises(CliError, match="above the other"):
+    with pytest.raises(CliError, match="in the other's issuer chain"):
         authority.trust(issuer_file(tmp_path, following))
     assert len(authority.trusted) == 1
     authority.set_trust_domain("orders")

@@ -21,11 +21,11 @@ def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2
     ("views", "missing"),
     [
         ({"n1": view("n1", "n2"), "n2": view("n1", "n2")}, []),
-        ({"n1": view("n1", "n2")}, ["n2 does not answer"]),
-        ({"n1": view("n1", ""), "n2": view("n1", "n2")}, ["no leader known everywhere for shard 1"]),
-        ({"n1": view("n1", "n1"), "n2": view("n1", "n2")}, ["nodes name different leaders for shard 1"]),
-        ({"n1": view("n1"), "n2": view("n1")}, ["no leader known everywhere for shard 1"]),
-        ({}, ["n1 does not answer", "n2 does not answer"]),
+        ({"n1": view("n1", "n2")}, ["n2 does not respond"]),
+        ({"n1": view("n1", ""), "n2": view("n1", "n2")}, ["not all replicas know a leader for shard 1"]),
+        ({"n1": view("n1", "n1"), "n2": view("n1", "n2")}, ["replicas disagree on the leader of shard 1"]),
+        ({"n1": view("n1"), "n2": view("n1")}, ["not all replicas know a leader for shard 1"]),
+        ({}, ["n1 does not respond", "n2 does not respond"]),
     ],
 )
 def test_cluster_serves_when_every_node_answers_and_all_know_the_same_leaders(

@@ -134,7 +134,7 @@ def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: 
         ("if", "nothing follows if", "if absent KEY"),
         ("if vallue k = 3", "did you mean value?", "if value KEY =|!=|<|> VALUE"),
         ("if value k 3", "if value takes 3 words, not 2", "if value KEY =|!=|<|> VALUE"),
-        ("if value k = two words", "if value takes 3 words, not 4", "quote what has blanks"),
+        ("if value k = two words", "if value takes 3 words, not 4", "quote words that contain spaces"),
         ("if value k == 3", "'==' is not one of =, !=, <, >; did you mean =?", "if value KEY =|!=|<|> VALUE"),
         ("if revision k = last", "'last' is not a number from 0 to 18446744073709551615", "if revision KEY"),
         ("if revision k = -1", "'-1' is not a number", "if revision KEY"),
@@ -162,12 +162,12 @@ def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: 
         ("then increment k 5x", "'5x' is not a number", "then increment KEY [BY]"),
         ("then increment k by 5", "'by' is not one of min, max", "then increment KEY [BY]"),
         ("then increment k 5 min", "'' is not a number", "[min NUMBER]"),
-        ("then put '' v", "KEY has 0 bytes", "a key has 1 to 400 bytes"),
-        ("then range ''", "PREFIX has 0 bytes", "a prefix has 1 to 400 bytes"),
-        (f"if exists {'k' * 401}", "KEY has 401 bytes", "a key has 1 to 400 bytes"),
+        ("then put '' v", "KEY has 0 bytes", "a key must have 1 to 400 bytes"),
+        ("then range ''", "PREFIX has 0 bytes", "a prefix must have 1 to 400 bytes"),
+        (f"if exists {'k' * 401}", "KEY has 401 bytes", "a key must have 1 to 400 bytes"),
         ("then put k 'v", "the quote ' is not closed", "--hex"),
         ('then put k a"v', 'the quote " is not closed', "--hex"),
-        ("then put k v\\", "a backslash at the end", "complete"),
+        ("then put k v\\", "ends with a backslash", "line continuation"),
     ],
 )
 def test_line_that_means_nothing_is_named_with_what_would_be_right(
@@ -183,7 +183,7 @@ def test_line_that_means_nothing_is_named_with_what_would_be_right(
 def test_bytes_that_do_not_decode_are_named_with_their_line() -> None:
     """As for arguments: what is wrong, and what was expected."""
     failure = failure_of("then put 00 xyz", Encoding.HEX)
-    assert failure.message == "line 1: VALUE is not hex: 'xyz'; expected pairs of 0-9 and a-f"
+    assert failure.message == "line 1: VALUE is not valid hex: 'xyz'; expected pairs of 0-9 and a-f"
 
 
 def test_branch_that_writes_a_key_twice_is_refused_with_both_lines() -> None:

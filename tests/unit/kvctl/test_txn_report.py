@@ -99,49 +99,54 @@ SEVEN = seen("n3", 7, "prepared")
             [ANCHOR, FIVE, SEVEN],
             "",
             [3],
-            "All its shards have voted yes. It waits for shard 3, its anchor, to decide.",
+            "All shards have voted yes. The transaction is waiting for its anchor, shard 3, to decide.",
         ),
-        ([ANCHOR, FIVE], "", [7], "Nothing is decided. It waits for the vote of shard 7; shard 3 decides."),
+        (
+            [ANCHOR, FIVE],
+            "",
+            [7],
+            "The transaction is undecided. It is waiting for the vote of shard 7; shard 3 decides.",
+        ),
         (
             [SEVEN],
             "",
             [3, 5],
-            "Nothing is decided. It waits for the votes of shards 3 and 5; shard 3 decides.",
+            "The transaction is undecided. It is waiting for the votes of shards 3 and 5; shard 3 decides.",
         ),
         (
             [seen("n1", 3, "committing", unresolved=[5, 7]), FIVE, seen("n3", 7, "committed")],
             *("committed", [5]),
-            "It is committed. It waits for shard 5 to apply its writes and give the locks back.",
+            "The transaction is committed. It is waiting for shard 5 to apply the writes and release the locks.",
         ),
         (
             [seen("n2", 5, "committed"), SEVEN],
             "committed",
             [7],
-            "It is committed. It waits for shard 7 to apply its writes",
+            "The transaction is committed. It is waiting for shard 7 to apply the writes",
         ),
         (
             [seen("n1", 3, "committed"), seen("n2", 5, "committed")],
             "committed",
             [],
-            "It is committed; no shard that answers has anything left to do.",
+            "The transaction is committed on all shards that responded.",
         ),
         (
             [seen("n1", 3, "aborted"), FIVE],
             "aborted",
             [5],
-            "It is aborted. It waits for shard 5 to give the locks back.",
+            "The transaction is aborted. It is waiting for shard 5 to release the locks.",
         ),
         (
             [seen("n1", 3, "aborted")],
             "aborted",
             [],
-            "It is aborted; no shard that answers holds a lock of it.",
+            "The transaction is aborted. All shards that responded have released its locks.",
         ),
         (
             [seen("n3", 3, "prepared", leader=False)],
             "",
             [5, 7],
-            "Nothing is decided. It waits for the votes of shards 5 and 7",
+            "The transaction is undecided. It is waiting for the votes of shards 5 and 7",
         ),
     ],
 )
@@ -158,7 +163,7 @@ def test_standing_of_a_transaction_says_what_it_waits_for(
 def test_standing_names_the_shards_whose_leaders_are_silent() -> None:
     """What is waited for cannot come from there."""
     assert standing([FIVE, SEVEN], {5: "n2", 7: "n3"}).sentence.endswith(
-        "shard 3 decides. No leader of shard 3 answers."
+        "shard 3 decides. No leader of shard 3 responded."
     )
 
 

@@ -46,7 +46,7 @@ async def test_an_unreachable_leader_hands_over_once_and_is_reported(
     services = {name: ClusterService(cluster.node(name)) for name in ("n2", "n3")}
     answers = {name: await service.status(cluster_pb2.StatusRequest()) for name, service in services.items()}
     problems = judge(await services["n2"].topology(cluster_pb2.TopologyRequest()), answers).problems
-    assert problems[0].startswith("n1 runs, but n2, n3 cannot call it at 127.0.0.1:7401")
+    assert problems[0].startswith("n1 is running, but n2, n3 cannot reach it at 127.0.0.1:7401")
 
 
 @on_simulated_cluster()

@@ -111,7 +111,7 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             3,
             drain("n3"),
             (),
-            "3 copies need 3 nodes and 2 would be left: add one first, or say --copies 1",
+            "3 copies need 3 nodes and 2 would be left: add one first, or say --replication-factor 1",
         ),
         (
             3,
