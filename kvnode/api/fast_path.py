@@ -30,7 +30,7 @@ from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.codec.responses import write_result
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
+from kvnode.observability.stages import BATCH_OPS, READ_INDEX, REPLY, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import time_to_serve
@@ -227,7 +227,7 @@ class FastPath:
         validation_kv.check_batch(request)
         timeline = self._since(caller, self._calls.begin("batch", 0, caller.call))
         timeline.describe("db.operation.batch.size", len(request.operations))
-        timeline.enter(OPERATIONS)
+        timeline.enter(BATCH_OPS)
         batch = BatchCollector(self._service, caller, timeline, len(request.operations), len(message))
         for number, operation in enumerate(request.operations):
             part = BatchItemResponder(batch, operation, number)

@@ -23,7 +23,7 @@ from kvnode.grpc_status import abort, to_operation_error
 from kvnode.invariant import InvariantViolated
 from kvnode.leases.router import LeaseRouter
 from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
-from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
+from kvnode.observability.stages import BATCH_OPS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
@@ -295,7 +295,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Serves independent operations at once; each has its own outcome."""
         kv.check_batch(request)
         context.timeline.describe("db.operation.batch.size", len(request.operations))
-        context.timeline.enter(OPERATIONS)
+        context.timeline.enter(BATCH_OPS)
         budget = ReadBudget(context.parked)
         results = await asyncio.gather(
             *(self._one(each, context, at, budget) for at, each in enumerate(request.operations))

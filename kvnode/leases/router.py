@@ -14,7 +14,7 @@ from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
-from kvnode.observability.stages import COLLECT, REPLY, WAL_QUEUE
+from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.timeouts import wait_for_outcome
@@ -49,7 +49,7 @@ class LeaseRouter:
         self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
     ) -> list[T]:
         if len(requests) > 1:
-            context.timeline.enter(COLLECT)
+            context.timeline.enter(SHARD_READS)
             context = context.untimed()
         parts = [self._at_leader(shard, serve, request, context) for shard, request in requests.items()]
         # A failure waits for the other parts, because the request counts against its caller's limit only until it returns.

@@ -23,7 +23,7 @@ from kvnode.errors import (
     Overloaded,
     Unavailable,
 )
-from kvnode.observability.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.observability.stages import ACK_WAIT, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
@@ -225,7 +225,7 @@ class LocalReplicas:
         timeline.accepted(self._times, replica.shard, write.sequence)
         if acks <= 1:
             return write, 1
-        timeline.enter(ACKS)
+        timeline.enter(ACK_WAIT)
         held = await self._wait_acks(replica, write.sequence, acks, context)
         timeline.enter(REPLY)
         return write, held

@@ -17,7 +17,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.errors import Unavailable
-from kvnode.observability.stages import COLLECT, REPLY
+from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN
@@ -55,7 +55,7 @@ class RangeRouter:
             else shards_of_prefix(request.prefix, self._router.map.shards)
         )
         if len(shards) > 1:
-            context.timeline.enter(COLLECT)
+            context.timeline.enter(SHARD_READS)
         each = context.untimed() if len(shards) > 1 else context
         parts = await asyncio.gather(*(self._prepare_part(shard, request, each) for shard in shards))
         for at, shard in enumerate(shards):

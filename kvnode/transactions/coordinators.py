@@ -16,7 +16,7 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
 from kvnode.observability.child_span import ChildSpan
-from kvnode.observability.stages import BACKOFF, COLLECT, DECIDE, PREPARE, REPLY
+from kvnode.observability.stages import BACKOFF, DECIDE, PREPARE, REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
@@ -108,7 +108,7 @@ class Coordinators:
             for shard, part in parts.parts.items()
         ]
         try:
-            with ChildSpan(context.timeline, COLLECT, REPLY):
+            with ChildSpan(context.timeline, SHARD_READS, REPLY):
                 answers = await asyncio.gather(*asked)
         except NotSent as late:
             raise DeadlineExpired(f"the deadline passed before all shards were read: {late.why}") from late
