@@ -1,7 +1,4 @@
-"""What the commands for traces share: which traces and requests are meant.
-
-Owns the words of the command line: files and trace ids in one list, filters, spans of time. Analyses nothing.
-"""
+"""Argument handling shared by the trace commands: trace sources, trace ids and request filters."""
 
 from __future__ import annotations
 
@@ -29,62 +26,64 @@ _ID = re.compile(r"[0-9a-fA-F]{1,32}")
 _PAIRS = re.compile(r"\w+=[\w.:-]+(,\w+=[\w.:-]+)*")
 
 
-def split(words: Iterable[str]) -> tuple[list[str], list[Path]]:
-    """Trace ids, and files or directories. Raises a usage failure for what is neither."""
+def split(arguments: Iterable[str]) -> tuple[list[str], list[Path]]:
+    """Split arguments into trace ids and paths. Raises CliError for an argument that is neither."""
     ids = []
     paths = []
-    for word in words:
-        path = Path(word)
-        if path.exists() or "/" in word or "." in word:
+    for argument in arguments:
+        path = Path(argument)
+        if path.exists() or "/" in argument or "." in argument:
             paths.append(path)
-        elif _ID.fullmatch(word):
-            ids.append(word)
+        elif _ID.fullmatch(argument):
+            ids.append(argument)
         else:
             raise usage(
-                f"{word!r} is neither a trace id nor a file",
-                "trace ids are hexadecimal; their beginning is enough",
+                f"{argument!r} is neither a trace id nor a file",
+                "trace ids are hexadecimal, and a unique prefix is enough",
             )
     return ids, paths
 
 
 def none_found(store: TraceStore, *, errors: bool = False) -> str:
-    """Why there is no request to show: nothing is known, or nothing that was asked for."""
+    """Return the message for an empty result, which says whether any requests were traced at all."""
     if known := store.count("not background"):
-        return f"none of the {known:,} requests that left spans {'failed' if errors else 'is one of these'}"
-    kept = "nodes keep the latest that are sampled (tracing.sample_ratio), slow or failed, since their start"
-    return f"no request {'failed' if errors else 'left spans'}, as far as is known: {kept}"
+        return f"none of the {known:,} traced requests {'failed' if errors else 'matches the filter'}"
+    return (
+        f"no {'failed' if errors else 'traced'} requests found: nodes keep only recent requests that were "
+        "sampled (tracing.sample_ratio), slow or failed, and lose them on restart"
+    )
 
 
 def notes(reading: Reading) -> Iterator[str]:
-    """What a person should know about what was read."""
+    """Yield warnings about corrupt lines and unreachable nodes."""
     if reading.damaged_lines:
-        yield f"{reading.damaged_lines:,} damaged line{'s' if reading.damaged_lines > 1 else ''} skipped"
-    for node, why in sorted(reading.silent.items()):
-        yield f"without the spans of {node}: {why}"
+        yield f"skipped {reading.damaged_lines:,} corrupt line{'s' if reading.damaged_lines > 1 else ''}"
+    for node, reason in sorted(reading.silent.items()):
+        yield f"the spans of {node} are missing: {reason}"
 
 
 @dataclass
 class Filter:
-    """Which requests: conditions in SQL over the columns of `requests`, all of which hold."""
+    """A conjunction of SQL conditions over the `requests` table."""
 
     conditions: list[str] = field(default_factory=list)
     parameters: list[Any] = field(default_factory=list)
 
     def add(self, condition: str, *parameters: Any) -> None:
-        """One more."""
+        """Add a condition with the values of its placeholders."""
         self.conditions.append(f"({condition})")
         self.parameters += parameters
 
     @property
     def where(self) -> str:
-        """For SQL's `where`."""
+        """The conditions as the body of a SQL WHERE clause."""
         return " and ".join(self.conditions) or "true"
 
 
 def filter_of(
     *,
     operation: str = "",
-    kept: str = "",
+    sampled_by: str = "",
     node: str = "",
     min_ms: float = 0,
     since: str = "",
@@ -92,10 +91,14 @@ def filter_of(
     where: str = "",
     background: bool = False,
 ) -> Filter:
-    """What options of the command line say; background work only if it is asked for. Raises a usage failure."""
+    """Build a filter from command-line options. `background` selects background work instead of requests.
+
+    Raises:
+        CliError: `since` is not a valid time.
+    """
     found = Filter()
     found.add("background" if background else "not background")
-    for column, value in (("operation", operation.lower()), ("kept", kept), ("node", node)):
+    for column, value in (("operation", operation.lower()), ("sampled_by", sampled_by), ("node", node)):
         if value:
             found.add(f"{column} = ?", value)
     if min_ms:
@@ -110,15 +113,15 @@ def filter_of(
 
 
 def where_of(text: str) -> tuple[str, ...]:
-    """A condition as people write it: SQL, or name=value pairs with commas between; and its parameters."""
+    """Parse SQL, or comma-separated name=value pairs, into a SQL condition followed by its parameters."""
     if not _PAIRS.fullmatch(text):
         return (text,)
     pairs = [pair.split("=", 1) for pair in text.split(",")]
     return (" and ".join(f"{name}::varchar = ?" for name, _ in pairs), *(value for _, value in pairs))
 
 
-class Kept(StrEnum):
-    """Why a request left spans."""
+class SampledBy(StrEnum):
+    """The reason why a request was traced."""
 
     SAMPLED = "sampled"
     SLOW = "slow"
@@ -129,15 +132,19 @@ class Kept(StrEnum):
 FilesArgument = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[FILE]...", help="Files of traces, or directories with such. Default: the cluster's nodes."
+        metavar="[FILE]...", help="Trace files or directories. Default: fetch traces from the cluster."
     ),
 ]
 
 
 @contextmanager
 def opened(call: Context, paths: list[Path], *, operation: str = "", node: str = "") -> Iterator[TraceStore]:
-    """All spans of files, or, without any, what the cluster's nodes keep. What is missing is told on standard error. Raises a
-    usage failure where `operation` or `node` exists neither there nor in the cluster.
+    """Yield a store with the spans in `paths` or, if there are no paths, the spans that the nodes hold.
+
+    Warnings about missing data go to standard error.
+
+    Raises:
+        CliError: `operation` or `node` is not a known name.
     """
     from kvctl.traces.latency import OPERATIONS
     from kvctl.traces.read import Reading, read_files
@@ -165,7 +172,6 @@ def _add_live(call: Context, store: TraceStore, reading: Reading) -> None:
         with call.admin() as admin:
             store.add(read_live(admin, reading))
     except CliError as failure:
-        failure.hint = f"{failure.hint}; or name files of traces, or a playground's directory".removeprefix(
-            "; "
-        )
+        alternative = "or pass trace files or a playground directory"
+        failure.hint = f"{failure.hint}; {alternative}" if failure.hint else alternative
         raise

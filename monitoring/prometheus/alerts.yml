@@ -85,7 +85,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail"
           description: >-
-            At this rate the errors that 99.9 % permits for 30 days are used up in two days. kvctl stats --over 10 shows which
+            At this rate the errors that 99.9 % permits for 30 days are used up in two days. kvctl stats --duration 10 shows which
             node and which outcome; kvctl trace list the requests themselves.
           runbook: docs/latency.md
 

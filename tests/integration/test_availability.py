@@ -234,21 +234,21 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     )
     # It begins with the last word that anybody heard. That was not after it died; and a longer silence than the ceiling is
     # a failure in itself. A goodbye is in the node's own record at once. (Records have whole milliseconds.)
-    assert fault.begin[0] - (1 if planned else TIMEOUT_MS_MAX) <= outage.span.from_ms <= fault.noticed
+    assert fault.begin[0] - (1 if planned else TIMEOUT_MS_MAX) <= outage.interval.from_ms <= fault.noticed
     if fault.what == "freeze":
         # The silence that revealed the frozen node is part of the outage.
-        (silence_ms,) = re.findall(r"silent for (\d+) ms", outage.why)
-        assert outage.span.from_ms <= fault.noticed - int(silence_ms) + TICK_MS
+        (silence_ms,) = re.findall(r"silent for (\d+) ms", outage.reason)
+        assert outage.interval.from_ms <= fault.noticed - int(silence_ms) + TICK_MS
     # It ends when the node serves: not before it was started, and not after the schedule saw it ACTIVE everywhere.
-    assert fault.end[0] - 1 <= outage.span.to_ms <= fault.end[1]
+    assert fault.end[0] - 1 <= outage.interval.to_ms <= fault.end[1]
     # The figures follow: of one outage, MTTR is its length, and MTTF all the rest of the time.
     figures = node.figures
-    assert figures.down_ms == outage.span.ms
+    assert figures.down_ms == outage.interval.ms
     observed_ms = found.window.to_ms - node.observed[0].from_ms
     assert figures.up_ms + figures.down_ms == observed_ms
-    assert figures.uptime_share == (observed_ms - outage.span.ms) / observed_ms
+    assert figures.uptime_share == (observed_ms - outage.interval.ms) / observed_ms
     assert (figures.mttf_ms, figures.mttr_ms) == (
-        (None, None) if planned else (figures.up_ms, outage.span.ms)
+        (None, None) if planned else (figures.up_ms, outage.interval.ms)
     )
 
 
@@ -259,32 +259,36 @@ def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: P
     causes = [fault for fault in faults if shard.shard in fault.led and fault.what != "restart"]
     assert len(failures) == len(causes), f"shard {shard.shard}: {failures}, {causes}"
     for outage, fault in zip(failures, causes, strict=True):
-        assert fault.begin[0] - TIMEOUT_MS_MAX <= outage.span.from_ms <= fault.noticed
+        assert fault.begin[0] - TIMEOUT_MS_MAX <= outage.interval.from_ms <= fault.noticed
         # Not too long: no put that a client sent after the leader's death was acknowledged before the end.
-        early = [put for put in puts if put.began > fault.begin[1] and put.ended < outage.span.to_ms]
-        assert not early, f"shard {shard.shard} had no leader in {outage.span}, and acknowledged {early[0]}"
-        assert puts[0].ended < outage.span.to_ms < puts[-1].began
+        early = [put for put in puts if put.began > fault.begin[1] and put.ended < outage.interval.to_ms]
+        assert not early, (
+            f"shard {shard.shard} had no leader in {outage.interval}, and acknowledged {early[0]}"
+        )
+        assert puts[0].ended < outage.interval.to_ms < puts[-1].began
     for outage in shard.outages:
         if outage.planned:
             # From the old leader's word to the new one's first commit: nobody was served by either.
             within = [
-                put for put in puts if put.began > outage.span.from_ms and put.ended < outage.span.to_ms
+                put
+                for put in puts
+                if put.began > outage.interval.from_ms and put.ended < outage.interval.to_ms
             ]
             assert not within, (
-                f"shard {shard.shard} was handed over in {outage.span}, and acknowledged {within[0]}"
+                f"shard {shard.shard} was handed over in {outage.interval}, and acknowledged {within[0]}"
             )
 
 
 def assert_system_agrees(found: Availability) -> None:
     """It was down whenever any shard was."""
     outages = [outage for shard in found.shards for outage in shard.outages]
-    assert sum(o.span.ms for o in found.system.outages) <= sum(o.span.ms for o in outages)
+    assert sum(o.interval.ms for o in found.system.outages) <= sum(o.interval.ms for o in outages)
     assert all(any(_covers(system, outage) for system in found.system.outages) for outage in outages)
-    assert found.system.figures.down_ms == sum(outage.span.ms for outage in found.system.outages)
+    assert found.system.figures.down_ms == sum(outage.interval.ms for outage in found.system.outages)
 
 
 def _covers(one: Outage, other: Outage) -> bool:
-    return one.span.from_ms <= other.span.from_ms and other.span.to_ms <= one.span.to_ms
+    return one.interval.from_ms <= other.interval.from_ms and other.interval.to_ms <= one.interval.to_ms
 
 
 def print_comparison(found: Availability, schedule: Schedule, prober: Prober) -> None:
@@ -292,16 +296,16 @@ def print_comparison(found: Availability, schedule: Schedule, prober: Prober) ->
     for fault in schedule.faults:
         node = next(one for one in found.nodes if one.name == fault.node)
         for outage in node.outages:
-            begin = outage.span.from_ms - fault.begin[1]
-            end = outage.span.to_ms - fault.end[0]
+            begin = outage.interval.from_ms - fault.begin[1]
+            end = outage.interval.to_ms - fault.end[0]
             most = fault.end[1] - fault.end[0]
             print(
-                f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; {outage.why}"
+                f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; {outage.reason}"
             )
     for shard in found.shards:
         ended = sorted(put.ended for put in prober.acked[shard.shard])
         for outage in shard.outages:
-            span = outage.span
+            span = outage.interval
             pairs = [
                 pair
                 for pair in itertools.pairwise(ended)
@@ -309,5 +313,5 @@ def print_comparison(found: Availability, schedule: Schedule, prober: Prober) ->
             ]
             met = max((later - earlier for earlier, later in pairs), default=0.0)
             print(
-                f"shard {shard.shard}: {span.ms} ms without a leader, {met:.0f} ms for clients; {outage.why}"
+                f"shard {shard.shard}: {span.ms} ms without a leader, {met:.0f} ms for clients; {outage.reason}"
             )

@@ -87,7 +87,7 @@ def test_report_names_the_part_that_the_user_may_not_see(
     monkeypatch.chdir(tmp_path)
     act_as(Issued("operator", AUTHORITY), tmp_path, monkeypatch)
     result = run("report", "--dir", str(cluster.directory))
-    assert (result.code, "without traces: user operator may not" in result.err) == (0, True), result
+    assert (result.code, "no data for traces: user operator may not" in result.err) == (0, True), result
     (page,) = tmp_path.glob("*.html")
     assert "Access was denied, so this report lacks traces" in page.read_text()
 

@@ -95,7 +95,9 @@ def _settled(admin: Admin, killed: str) -> Collected | None:
         for told in (first, second)
     ]
     is_over = not any(outage.ongoing for outage in outages[1].outages)
-    same = [outage.span for outage in outages[0].outages] == [outage.span for outage in outages[1].outages]
+    same = [outage.interval for outage in outages[0].outages] == [
+        outage.interval for outage in outages[1].outages
+    ]
     return second if is_over and same and len(first.answers) == len(second.answers) == 3 else None
 
 
@@ -205,7 +207,7 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
     )
     # (The page was made a little later: its window ends later. What is before and within the outage is as it was.)
     window = made.availability.window
-    outage = node.figures.longest.span
+    outage = node.figures.longest.interval
     assert box[0] / box[1] == pytest.approx((outage.from_ms - window.from_ms) / outage.ms, rel=0.05)
     assert 0 < box[0] < box[0] + box[1] < 1
     failed_over = [
@@ -215,7 +217,7 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
     assert page.run("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(failed_over)
     assert f"{made.killed} failed at" in page.texts("header .findings li")[0]
     assert any(
-        "NODE_FAILED" in text or "had failed" in text for text in page.texts("#availability details td")
+        "NODE_FAILED" in text or "leader failed" in text for text in page.texts("#availability details td")
     )
 
 

@@ -26,9 +26,9 @@ from kvctl.remote.faults import FaultClient, disk_fault
 from kvctl.traces.critical_path import critical_path
 from kvctl.traces.read import Reading, read_files
 from kvctl.traces.store import TraceStore
-from kvctl.traces.tree import coverage
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
+from tests.support.stage_coverage import coverage
 
 COVERED_MIN = 0.95
 """Of the time of each operation, by its stages: what the project promises."""

@@ -22,10 +22,11 @@ from kvctl.playground.cluster import Playground
 from kvctl.traces.node import Node
 from kvctl.traces.read import Reading, decode, read_files
 from kvctl.traces.span import Span
-from kvctl.traces.tree import Trace, build, coverage
+from kvctl.traces.tree import Trace, build
 from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
+from tests.support.stage_coverage import coverage
 
 TRACE_ID = "22222f3577b34da6a3ce929d0e0e4736"
 PARENT = "00f067aa0ba902b7"

@@ -52,8 +52,8 @@ def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: i
 def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> Availability:
     """A minute of three nodes and one shard: one was down from the 15th to the 30th second and led the shard before."""
     window = Interval(AT_MS, AT_MS + 60_000)
-    outage = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), why=why)
-    gap = Outage(Interval(AT_MS + 15_000, AT_MS + 16_000), why=why)
+    outage = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), reason=why)
+    gap = Outage(Interval(AT_MS + 15_000, AT_MS + 16_000), reason=why)
     names = sorted({node, leader, "n3"})
     outages = {name: (outage,) if name == node else () for name in names}
     nodes = tuple(

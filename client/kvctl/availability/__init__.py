@@ -1,5 +1,5 @@
-"""How available a cluster was: computed from what its nodes recorded of each other, and shown.
+"""Computes a cluster's availability from the event logs that its nodes keep about each other.
 
-`merge.availability` is the computation, without I/O; `model` is what it answers; `command` asks the nodes and prints. The
-definitions are in docs/availability.md.
+`fetch` collects the logs, `merge.availability` computes the result without I/O, and `model` defines that
+result. The terms are defined in docs/availability.md.
 """

@@ -1,7 +1,7 @@
-"""How operations ended as clients saw it, from the traces that they left.
+"""Computes success rates as clients saw them, from the clients' traces.
 
-Owns which spans count: an operation of the SDK with all its attempts is one. A share is right only if the application's
-sampling keeps operations whatever their end.
+An SDK operation counts once, however many attempts it made. The rates are accurate only if the application
+samples operations regardless of their outcome.
 """
 
 from __future__ import annotations
@@ -17,12 +17,15 @@ from kvctl.traces.span import Span
 def of_clients(
     spans: Iterable[Span], from_ms: int | None = None, to_ms: int | None = None
 ) -> tuple[SuccessRate, ...]:
-    """Of the operations that began within a window, by the clients' clocks; a span that comes twice counts once."""
+    """Return the success rates of the operations that started within the window, by the clients' clocks.
+
+    Duplicate spans count once.
+    """
     window = Window(0 if from_ms is None else from_ms, 1 << 62 if to_ms is None else to_ms)
     counts: dict[tuple[str, str, str], int] = {}
     seen: dict[tuple[str, str], None] = {}
     for span in spans:
-        # (An RPC that carries several operations has a span of its own, without attempts.)
+        # Skip the span of a batch RPC, which has no attempts attribute. Its operations have their own spans.
         if span.kind != "client" or not span.operation or "kvnode.attempts" not in span.attributes:
             continue
         if (

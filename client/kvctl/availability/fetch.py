@@ -1,7 +1,4 @@
-"""The nodes' records, from a live cluster.
-
-Owns whom to ask. Who does not answer is named, and no error, as long as anybody does.
-"""
+"""Fetches the availability records from all nodes of a running cluster."""
 
 from __future__ import annotations
 
@@ -17,17 +14,21 @@ if TYPE_CHECKING:
 
 @dataclass
 class Collected:
-    """What came back."""
+    """The availability records of a cluster, and the placement of its shards."""
 
     answers: list[cluster_pb2.AvailabilityResponse] = field(default_factory=list)
     missing: dict[str, str] = field(default_factory=dict)
-    """By node: why it did not answer."""
+    """The error message of each node that did not respond."""
     replicas: dict[int, tuple[str, ...]] = field(default_factory=dict)
-    """By shard: the nodes that hold it."""
+    """The nodes that host each shard."""
 
 
 def collect(admin: Admin) -> Collected:
-    """Asks every member at once. Raises the first Failure when not one answers."""
+    """Query all members concurrently.
+
+    Raises:
+        CliError: No member responded.
+    """
     request = cluster_pb2.AvailabilityRequest()
     answers = admin.every(lambda stub, timeout_s: stub.Availability.future(request, timeout=timeout_s))
     collected = Collected()
@@ -40,5 +41,5 @@ def collect(admin: Admin) -> Collected:
             collected.answers.append(answer)
     if not collected.answers:
         raise failures[0]
-    collected.replicas = {place.shard: tuple(place.replicas) for place in admin.topology().shards}
+    collected.replicas = {shard.shard: tuple(shard.replicas) for shard in admin.topology().shards}
     return collected

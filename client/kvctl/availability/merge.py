@@ -1,8 +1,4 @@
-"""From the nodes' records to figures: the whole computation, without I/O.
-
-found = availability(answers, missing, replicas, window=(None, None))
-found.nodes[0].figures.mttr_ms
-"""
+"""Merges the nodes' records into availability figures for nodes, shards and the cluster. Does no I/O."""
 
 from __future__ import annotations
 
@@ -40,20 +36,32 @@ def availability(
     window: tuple[int | None, int | None] = (None, None),
     clients: tuple[SuccessRate, ...] = (),
 ) -> Availability:
-    """What the records of the nodes that answered say together, within a window.
+    """Compute the availability within `window` from the records of the nodes that responded.
 
-    `missing`: nodes that did not answer, with the reason. `replicas`: the nodes of each shard, where known; without most of
-    them a shard is down, too. `window` in Unix milliseconds, None: from the first record, and up to the last answer. Raises
-    ValueError without any answer.
+    Args:
+        answers: The nodes' records.
+        missing: The error message of each node that did not respond.
+        replicas: The nodes that host each shard, where known. A shard also counts as down while it lacks a
+            majority of them.
+        window: Start and end in Unix milliseconds. They default to the first record and the last response.
+        clients: Success rates from client traces, which are copied into the result.
+
+    Raises:
+        ValueError: `answers` is empty.
     """
     if not answers:
-        raise ValueError("no node's record: nothing is known")
+        raise ValueError("cannot compute availability without the record of at least one node")
     missing = dict(missing or {})
     records = [observers.read(answer) for answer in sorted(answers, key=lambda answer: answer.node)]
     names = sorted(
-        {*missing, *(answer.node for answer in answers), *_mentioned(answers), *_placed(replicas or {})}
+        {
+            *missing,
+            *(answer.node for answer in answers),
+            *_nodes_in_events(answers),
+            *_replica_nodes(replicas or {}),
+        }
     )
-    end_ms = max(record.lives[-1].to_ms for record in records)
+    end_ms = max(record.runs[-1].to_ms for record in records)
     node_histories = nodes.histories(records, names, end_ms)
     shard_histories = shards.histories(answers, node_histories, replicas or {}, end_ms)
     within = _window(window, node_histories.values(), shard_histories, end_ms)
@@ -74,11 +82,11 @@ def availability(
     )
 
 
-def _mentioned(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> Iterable[str]:
+def _nodes_in_events(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> Iterable[str]:
     return (event.node for answer in answers for event in answer.events)
 
 
-def _placed(replicas: Mapping[int, Sequence[str]]) -> Iterable[str]:
+def _replica_nodes(replicas: Mapping[int, Sequence[str]]) -> Iterable[str]:
     return (name for names in replicas.values() for name in names)
 
 
@@ -88,41 +96,41 @@ def _window(
     shard_histories: Iterable[shards.ShardHistory],
     end_ms: int,
 ) -> Interval:
-    begins = [history.stretches[0].span.from_ms for history in node_histories if history.stretches]
+    begins = [history.periods[0].interval.from_ms for history in node_histories if history.periods]
     begins += [history.observed[0].from_ms for history in shard_histories if history.observed]
     from_ms, to_ms = wanted
     to_ms = end_ms if to_ms is None else min(to_ms, end_ms)
     return Interval(min(min(begins, default=end_ms) if from_ms is None else from_ms, to_ms), to_ms)
 
 
-def _cut(outage: Outage, window: Interval, end_ms: int) -> Outage | None:
-    """What of an outage is within the window; one without length is within it or not."""
-    span = outage.span
-    if span.ms and (span.to_ms <= window.from_ms or span.from_ms >= window.to_ms):
+def _clip_outage(outage: Outage, window: Interval, end_ms: int) -> Outage | None:
+    """Clip an outage to the window, or return None if it lies outside. An outage may have zero length."""
+    interval = outage.interval
+    if interval.ms and (interval.to_ms <= window.from_ms or interval.from_ms >= window.to_ms):
         return None
-    if not window.from_ms <= span.from_ms <= window.to_ms and not span.ms:
+    if not window.from_ms <= interval.from_ms <= window.to_ms and not interval.ms:
         return None
     return replace(
         outage,
-        span=Interval(max(span.from_ms, window.from_ms), min(span.to_ms, window.to_ms)),
-        began_before=span.from_ms < window.from_ms,
-        ongoing=span.ms > 0 and (span.to_ms > window.to_ms or span.to_ms >= end_ms),
+        interval=Interval(max(interval.from_ms, window.from_ms), min(interval.to_ms, window.to_ms)),
+        began_before=interval.from_ms < window.from_ms,
+        ongoing=interval.ms > 0 and (interval.to_ms > window.to_ms or interval.to_ms >= end_ms),
     )
 
 
-def _within(outages: Iterable[Outage], window: Interval, end_ms: int) -> tuple[Outage, ...]:
-    return tuple(cut for outage in outages if (cut := _cut(outage, window, end_ms)) is not None)
+def _clip_outages(outages: Iterable[Outage], window: Interval, end_ms: int) -> tuple[Outage, ...]:
+    return tuple(part for outage in outages if (part := _clip_outage(outage, window, end_ms)) is not None)
 
 
 def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bool) -> NodeAvailability:
     known = clipped(
-        history.times(*(word for word in ReportedState if word is not ReportedState.NONE)), window
+        history.times(*(state for state in ReportedState if state is not ReportedState.NONE)), window
     )
-    outages = _within(_node_outages(history), window, end_ms)
+    outages = _clip_outages(_node_outages(history), window, end_ms)
     at_end = [
-        stretch.word
-        for stretch in history.stretches
-        if stretch.span.from_ms < window.to_ms <= stretch.span.to_ms
+        period.state
+        for period in history.periods
+        if period.interval.from_ms < window.to_ms <= period.interval.to_ms
     ]
     last = at_end[0] if at_end else history.last if window.to_ms == end_ms else ReportedState.NONE
     return NodeAvailability(
@@ -138,58 +146,64 @@ def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bo
 
 
 def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
-    """Each run of stretches in which it was down, and each start that only its incarnation tells of."""
+    """Return one outage for each run of down states, and one for each restart that no observer noticed."""
     found = [
-        Outage(Interval(at_ms, at_ms), why=f"{observers.RESTARTED}, unnoticed") for at_ms in history.restarts
+        Outage(Interval(at_ms, at_ms), reason=f"{observers.RESTARTED}, unnoticed")
+        for at_ms in history.restarts
     ]
     running: Outage | None = None
-    for stretch in history.stretches:
-        if not stretch.word.down:
+    for period in history.periods:
+        if not period.state.down:
             running = None
             continue
         if running is not None:
             found.remove(running)
-            running = replace(running, span=Interval(running.span.from_ms, stretch.span.to_ms))
+            running = replace(running, interval=Interval(running.interval.from_ms, period.interval.to_ms))
         else:
-            running = Outage(stretch.span, stretch.word is ReportedState.STOPPED, stretch.why)
+            running = Outage(period.interval, period.state is ReportedState.STOPPED, period.reason)
         found.append(running)
-    return sorted(found, key=lambda outage: outage.span)
+    return sorted(found, key=lambda outage: outage.interval)
 
 
 def _shard(history: shards.ShardHistory, window: Interval, end_ms: int) -> ShardAvailability:
     observed = clipped(history.observed, window)
-    outages = _within(history.outages, window, end_ms)
-    led = tuple((name, span) for name, whole in history.led for span in clipped([whole], window))
-    leads = led[-1][0] if led and led[-1][1].to_ms == window.to_ms else ""
+    outages = _clip_outages(history.outages, window, end_ms)
+    led = tuple((name, interval) for name, whole in history.led for interval in clipped([whole], window))
+    leader = led[-1][0] if led and led[-1][1].to_ms == window.to_ms else ""
     elections = tuple(
         election for election in history.elections if window.from_ms <= election.at_ms <= window.to_ms
     )
     return ShardAvailability(
-        history.shard, leads, figures(observed, outages), outages, observed, elections, led
+        history.shard, leader, figures(observed, outages), outages, observed, elections, led
     )
 
 
 def _system(found: Sequence[ShardAvailability]) -> SystemAvailability:
-    """Down while any shard is. Observed while all are of which anything is known."""
+    """Return the cluster's availability: it is down while any shard is down.
+
+    The cluster counts as observed while all shards that have any record are observed.
+    """
     known = [shard for shard in found if shard.observed]
     observed = shared_by([shard.observed for shard in known], len(known)) if known else ()
     outages = []
-    down = united(outage.span for shard in known for outage in shard.outages)
-    for span in (part for whole in observed for part in clipped(down, whole)):
+    down = united(outage.interval for shard in known for outage in shard.outages)
+    for interval in (part for whole in observed for part in clipped(down, whole)):
         parts = [
             (shard.shard, outage)
             for shard in known
             for outage in shard.outages
-            if outage.span.from_ms < span.to_ms and outage.span.to_ms > span.from_ms
+            if outage.interval.from_ms < interval.to_ms and outage.interval.to_ms > interval.from_ms
         ]
-        why = min(parts, key=lambda part: (part[1].planned, part[1].span.from_ms))[1].why
+        reason = min(parts, key=lambda part: (part[1].planned, part[1].interval.from_ms))[1].reason
         outages.append(
             Outage(
-                span,
+                interval,
                 all(outage.planned for _, outage in parts),
-                f"{_shards_text(sorted({shard for shard, _ in parts}))}: {why}",
-                any(outage.began_before for _, outage in parts if outage.span.from_ms <= span.from_ms),
-                any(outage.ongoing for _, outage in parts if outage.span.to_ms >= span.to_ms),
+                f"{_shards_text(sorted({shard for shard, _ in parts}))}: {reason}",
+                any(
+                    outage.began_before for _, outage in parts if outage.interval.from_ms <= interval.from_ms
+                ),
+                any(outage.ongoing for _, outage in parts if outage.interval.to_ms >= interval.to_ms),
             )
         )
     return SystemAvailability(figures(observed, outages), tuple(outages), observed)

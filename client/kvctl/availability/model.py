@@ -1,9 +1,9 @@
-"""What is known of a cluster's availability: figures, outages and elections. Data only; times are Unix milliseconds.
+"""Data classes for a cluster's availability: figures, outages and elections. Times are Unix milliseconds.
 
-Words, as in IEC 60050-192 (Dependability) and IEC 61703: a *failure* is an outage that nobody planned; *up* is able to serve;
-*MTTF*, mean time to failure, is up time per failure; *MTTR*, mean time to restoration, failed time per failure. Without planned
-stops the uptime share is MTTF / (MTTF + MTTR), the steady-state availability. docs/availability.md has the rules by which a
-node or a shard counts as down.
+The terms follow IEC 60050-192 (Dependability) and IEC 61703. *Up* means able to serve, and a *failure* is an
+unplanned outage. *MTTF* (mean time to failure) is the uptime per failure, and *MTTR* (mean time to
+restoration) is the failed time per failure. Without planned stops, the uptime share equals the steady-state
+availability MTTF / (MTTF + MTTR). docs/availability.md defines when a node or a shard counts as down.
 """
 
 from __future__ import annotations
@@ -11,186 +11,190 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from kvctl.availability.intervals import Interval, Spans, total_ms
+from kvctl.availability.intervals import Interval, Intervals, total_ms
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
-    """One time in which something could not serve, as far as it falls into the window."""
+    """A period in which a node, a shard or the cluster could not serve, clipped to the window."""
 
-    span: Interval
+    interval: Interval
     planned: bool = False
-    """A stop that was announced, or a leadership handed over: no failure."""
-    why: str = ""
-    """In the words of whoever noticed first."""
+    """True for a graceful stop or a leadership transfer, which do not count as failures."""
+    reason: str = ""
+    """The reason given by the first node that noticed the outage."""
     began_before: bool = False
-    """It began before the window does."""
+    """True if the outage began before the window."""
     ongoing: bool = False
-    """It was not over at the window's end."""
+    """True if the outage had not ended by the end of the window."""
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """The sums of a time that was observed."""
+    """Uptime and downtime totals over the observed time."""
 
     up_ms: int = 0
     failed_ms: int = 0
     planned_ms: int = 0
-    """Down by plan."""
+    """The downtime due to planned outages."""
     failures: int = 0
-    """Also one that began before the window, or is not over."""
+    """The number of unplanned outages, including those that extend beyond the window."""
     stops: int = 0
-    """Planned outages."""
+    """The number of planned outages."""
     longest: Outage | None = None
-    """Of the failures."""
+    """The longest failure."""
 
     @property
     def down_ms(self) -> int:
-        """Whatever the reason."""
+        """The total downtime, planned or not."""
         return self.failed_ms + self.planned_ms
 
     @property
     def uptime_share(self) -> float | None:
-        """Up time by observed time, 0 to 1; None: nothing was observed."""
+        """The fraction of the observed time that was uptime, or None if nothing was observed."""
         observed_ms = self.up_ms + self.down_ms
         return self.up_ms / observed_ms if observed_ms else None
 
     @property
     def mttf_ms(self) -> float | None:
-        """Mean time to failure; None: there was no failure, so that it is longer than `up_ms` as far as anybody knows."""
+        """The mean time to failure, or None without failures, in which case `up_ms` is a lower bound."""
         return self.up_ms / self.failures if self.failures else None
 
     @property
     def mttr_ms(self) -> float | None:
-        """Mean time to restoration; None: there was no failure. Too short where an outage is cut by the window's ends."""
+        """The mean time to restoration, or None without failures.
+
+        This is an underestimate if the window clips an outage.
+        """
         return self.failed_ms / self.failures if self.failures else None
 
 
-def figures(observed: Spans, outages: Iterable[Outage]) -> Figures:
-    """The sums over what was observed; `outages` are disjoint and within it."""
+def figures(observed: Intervals, outages: Iterable[Outage]) -> Figures:
+    """Compute the totals over `observed`. The outages must be disjoint and lie within it."""
     failed = [outage for outage in outages if not outage.planned]
     planned = [outage for outage in outages if outage.planned]
-    failed_ms, planned_ms = (sum(outage.span.ms for outage in part) for part in (failed, planned))
+    failed_ms, planned_ms = (sum(outage.interval.ms for outage in part) for part in (failed, planned))
     return Figures(
         up_ms=total_ms(observed) - failed_ms - planned_ms,
         failed_ms=failed_ms,
         planned_ms=planned_ms,
         failures=len(failed),
         stops=len(planned),
-        longest=max(failed, key=lambda outage: outage.span.ms, default=None),
+        longest=max(failed, key=lambda outage: outage.interval.ms, default=None),
     )
 
 
 @dataclass(frozen=True, slots=True)
 class NodeAvailability:
-    """A node, as the others saw it and as it remembers its own starts."""
+    """The availability of a node, from the other nodes' observations and its own record of restarts."""
 
     name: str
     state: str
-    """At the window's end: ACTIVE, RECOVERING, FAILED, INACTIVE (stopped by plan), or UNKNOWN."""
+    """The state at the end of the window: ACTIVE, RECOVERING, FAILED, INACTIVE (stopped) or UNKNOWN."""
     figures: Figures
     outages: tuple[Outage, ...]
-    observed: Spans
-    """When it is known how it was: from its first service on, without the time in which nobody could see it."""
-    recovering: Spans = ()
-    """Up, and catching up or short of disk space, by its own word."""
+    observed: Intervals
+    """The times at which the node's state is known, starting when it first served."""
+    recovering: Intervals = ()
+    """The times at which the node was up but reported that it was catching up or low on disk space."""
     starts: tuple[int, ...] = ()
-    """When its process started."""
+    """The start times of the node's process."""
     answers: bool = True
-    """Whether it told its own record."""
+    """True if the node returned its own record."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Election:
-    """A node came to lead a shard: by its own record, or, where that is not to be had, by a follower's."""
+    """A leader election, taken from the new leader's record or, failing that, from a follower's."""
 
     shard: int
     term: int
     leader: str
     previous: str
-    """Empty: it knew of none."""
+    """The previous leader, or empty if unknown."""
     at_ms: int
-    """When it could serve; by a follower's record, when it was first heard."""
+    """The time at which the new leader could serve, or at which the reporting follower first heard it."""
     leaderless_ms: int
-    """Since the last word of the leader before, as far as whoever tells it knew."""
+    """The time since the reporting node last heard from the previous leader."""
     cause: str
-    """START, NODE_FAILED, TIMEOUT, TRANSFER or UNSPECIFIED."""
+    """One of START, NODE_FAILED, TIMEOUT, TRANSFER and UNSPECIFIED."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardAvailability:
-    """A shard: available while it has a leader that can serve."""
+    """The availability of a shard, which is up while it has a leader that can serve."""
 
     shard: int
     leader: str
-    """At the window's end, as far as known; empty: none."""
+    """The leader at the end of the window, or empty if none is known."""
     figures: Figures
     outages: tuple[Outage, ...]
-    observed: Spans
-    """From its first leader on."""
+    observed: Intervals
+    """The time since the shard's first known leader."""
     elections: tuple[Election, ...]
-    """Within the window, the oldest first."""
+    """The elections within the window, oldest first."""
     led: tuple[tuple[str, Interval], ...] = ()
-    """Who led when, within the window."""
+    """Each leader within the window, with the interval in which it led."""
 
 
 @dataclass(frozen=True, slots=True)
 class SystemAvailability:
-    """The cluster: available while every shard is."""
+    """The availability of the cluster, which is up while every shard is up."""
 
     figures: Figures
     outages: tuple[Outage, ...]
-    observed: Spans
+    observed: Intervals
 
 
 @dataclass(frozen=True, slots=True)
 class SuccessRate:
-    """How requests of one kind ended."""
+    """The outcomes of the requests with one operation and consistency."""
 
     operation: str
     consistency: str
-    """STRONG, EVENTUAL, ..."""
+    """The consistency in upper case, such as "STRONG"."""
     counts: Mapping[str, int]
-    """By outcome: "OK", or the error's reason."""
+    """The number of requests by outcome, which is "OK" or an error reason."""
     answered: int
-    """Of them those that were answered, a refusal for a reason of the caller's too; see `outcomes.ANSWERS`."""
+    """The number of requests that succeeded or got a definitive error. See `outcomes.ANSWERS`."""
     unanswered: int
-    """Those that the cluster owed."""
+    """The number of requests that the cluster failed to serve."""
 
     @property
     def share(self) -> float | None:
-        """Answered by all that count, 0 to 1; None: there were none."""
+        """The fraction of the counted requests that were answered, or None if there were none."""
         counted = self.answered + self.unanswered
         return self.answered / counted if counted else None
 
 
 @dataclass(frozen=True, slots=True)
 class Availability:
-    """Everything."""
+    """The availability of a cluster, its nodes and its shards within a time window."""
 
     window: Interval
     observers: tuple[str, ...]
-    """Nodes whose records this is made of."""
+    """The nodes whose records were used."""
     missing: Mapping[str, str]
-    """Nodes that did not answer, and why: what only they saw is not in here."""
+    """The error message of each node that did not respond. Events that only these nodes saw are missing."""
     clock_spread_ms: int
-    """How far apart the observers' wall clocks may be: their answers, asked for at once, were so far apart."""
+    """An estimate of the observers' clock skew: the spread of the timestamps in their concurrent responses.
+    """
     nodes: tuple[NodeAvailability, ...]
     shards: tuple[ShardAvailability, ...]
     system: SystemAvailability
     outcomes: tuple[SuccessRate, ...] = ()
-    """As the nodes answered; see `counted`."""
+    """The success rates that the nodes counted, over the intervals in `counted`."""
     clients: tuple[SuccessRate, ...] = field(default=())
-    """As clients saw it, from their traces."""
+    """The success rates from the clients' traces."""
     counted: Mapping[str, Interval] = field(default_factory=dict)
-    """The time of which the `outcomes` of each node that answered are: since its last start."""
+    """For each responding node, the interval that its request counters cover: the time since it started."""
 
     @property
     def lost_counts(self) -> tuple[str, ...]:
-        """Nodes that started anew within the window: how requests ended there before is not known any more."""
+        """The nodes that restarted within the window and so lost their earlier request counts."""
         return tuple(
             node.name
             for node in self.nodes
             if node.name in self.counted
-            and any(outage.span.from_ms <= self.counted[node.name].from_ms for outage in node.outages)
+            and any(outage.interval.from_ms <= self.counted[node.name].from_ms for outage in node.outages)
         )

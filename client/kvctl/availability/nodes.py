@@ -1,13 +1,15 @@
-"""Which nodes were down when: the observers' words held against each other, and against each node's own memory of its starts.
+"""Determines when each node was down, by reconciling the observers' reports with the node's own record.
 
-Owns the rules, which docs/availability.md explains:
+docs/availability.md explains the rules:
 
-- *Worst first*: of all nodes, the one that the largest share of its observers calls dead is dead, if that is at least half of
-  them; then its own words count no more, and the next one is looked for. So a node that was cut off does not accuse the others.
-- An observer counts while it ran and has said something of the node in question; not when it was dead itself, nor within
-  `MARGIN_MS` of that, since observers notice at different moments and their clocks differ.
-- A node's own record of its starts outweighs everybody: it did not run between two lives.
-- Where nobody knows, nothing is counted; but what is unknown between two moments of the same outage is a part of it.
+- Worst first. The node that the largest share of its observers reports dead counts as dead, if that share is
+  at least half. Its own reports are then discarded, and the step repeats. This keeps a partitioned node from
+  making the others look dead.
+- An observer votes on a node while the observer is running and has reported on that node. It does not vote
+  while it is dead itself, nor within `MARGIN_MS` of that time, because observers detect failures at different
+  moments and their clocks differ.
+- A node's own record of its restarts overrides all observers: it was down between two incarnations.
+- Time with an unknown state is not counted, unless it lies between two parts of the same outage.
 """
 
 from __future__ import annotations
@@ -17,219 +19,242 @@ from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from kvctl.availability.intervals import Interval, Spans, contains, united
+from kvctl.availability.intervals import Interval, Intervals, contains, united
 from kvctl.availability.observers import Observer, ReportedState, StateChange
-from kvctl.availability.voting import NOTHING, ObserverVotes, Verdict
+from kvctl.availability.voting import NO_VERDICT, ObserverVotes, Verdict
 
 MARGIN_MS = 1000
-"""Twice the clock skew that nodes tolerate among each other (`clock.skew_ms_max`)."""
+"""Twice the clock skew that nodes tolerate (`clock.skew_ms_max`)."""
 
 
 class StateInterval(NamedTuple):
-    """A time in which a node was the same."""
+    """An interval in which a node's state did not change."""
 
-    span: Interval
-    word: ReportedState
-    why: str = ""
+    interval: Interval
+    state: ReportedState
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeHistory:
-    """How a node was, from its first service to the end of the records."""
+    """The states of a node, from when it first served to the end of the records."""
 
     name: str
-    stretches: tuple[StateInterval, ...]
-    """One after the other; NONE where nobody knows. Empty: it was never seen to serve."""
+    periods: tuple[StateInterval, ...]
+    """Consecutive intervals, with state NONE where it is unknown. Empty if the node never served."""
     last: ReportedState
-    """How it was at last, whether it has ever served or not."""
+    """The latest state, even if the node never served."""
     starts: tuple[int, ...] = ()
-    """When its process started, as far as known."""
+    """The known start times of the node's process."""
     restarts: tuple[int, ...] = ()
-    """Starts that nobody saw an outage with, and the node itself does not tell of: known by its incarnation alone."""
+    """Restarts that are evident only from a new incarnation number, because no node recorded an outage."""
 
-    def times(self, *words: ReportedState) -> Spans:
-        """When it was one of these."""
-        return united(stretch.span for stretch in self.stretches if stretch.word in words)
+    def times(self, *states: ReportedState) -> Intervals:
+        """Return the times at which the node was in one of `states`."""
+        return united(period.interval for period in self.periods if period.state in states)
 
-    def word_at(self, at_ms: int) -> ReportedState:
-        """How it was at a moment."""
-        held = (
-            stretch.word for stretch in self.stretches if stretch.span.from_ms <= at_ms < stretch.span.to_ms
+    def state_at(self, at_ms: int) -> ReportedState:
+        matching = (
+            period.state
+            for period in self.periods
+            if period.interval.from_ms <= at_ms < period.interval.to_ms
         )
-        return next(held, ReportedState.NONE)
+        return next(matching, ReportedState.NONE)
 
     @property
-    def dead(self) -> Spans:
-        """When it was not there."""
+    def dead(self) -> Intervals:
+        """The times at which the node was stopped or failed."""
         return self.times(ReportedState.STOPPED, ReportedState.FAILED)
 
 
 def histories(observers: Sequence[Observer], names: Sequence[str], end_ms: int) -> dict[str, NodeHistory]:
-    """How each node was, up to `end_ms`, when the records were told."""
-    first = _judged(observers, names, {}, end_ms)
-    # (Shorter ones may be the misaligned edges of what somebody who was cut off says.)
-    dead = {name: [span for span in _dead(found) if span.ms > MARGIN_MS] for name, found in first.items()}
-    judged = _judged(observers, names, dead, end_ms)
-    return {name: _history(name, judged[name], observers, end_ms) for name in names}
+    """Return the history of each node up to `end_ms`, the time at which the records were fetched."""
+    first = _vote(observers, names, {}, end_ms)
+    # Ignore short intervals, which may be artifacts of clock skew in the reports of a partitioned observer.
+    dead = {
+        name: [interval for interval in _dead(found) if interval.ms > MARGIN_MS]
+        for name, found in first.items()
+    }
+    voted = _vote(observers, names, dead, end_ms)
+    return {name: _history(name, voted[name], observers, end_ms) for name in names}
 
 
-def _dead(stretches: Iterable[StateInterval]) -> Spans:
-    return united(stretch.span for stretch in stretches if stretch.word.dead)
+def _dead(periods: Iterable[StateInterval]) -> Intervals:
+    return united(period.interval for period in periods if period.state.dead)
 
 
-# ---- what the others say ---------------------------------------------------------------------------------------------
+# ---- Reports from other nodes ----
 
 
 class _Change(NamedTuple):
     at_ms: int
     observer: int
     node: int
-    verdict: Verdict = NOTHING
+    verdict: Verdict = NO_VERDICT
     distrust: int = 0
 
 
-def _judged(
+def _vote(
     observers: Sequence[Observer], names: Sequence[str], dead: Mapping[str, Sequence[Interval]], end_ms: int
 ) -> dict[str, list[StateInterval]]:
-    """What the others' words together say of each node; `dead` tells when an observer was, by a first judgement."""
+    """Return each node's states as voted by the observers.
+
+    `dead` holds the times at which each observer was dead itself, according to an earlier pass.
+    """
     numbers = {name: number for number, name in enumerate(names)}
-    panel = ObserverVotes(len(names), [numbers.get(observer.name, -1) for observer in observers])
+    votes = ObserverVotes(len(names), [numbers.get(observer.name, -1) for observer in observers])
     moments = [end_ms]
-    verdicts = [[NOTHING] * len(names)]
+    verdicts = [[NO_VERDICT] * len(names)]
     changes = sorted(
-        [*_statements(observers, numbers), *_distrusts(observers, dead, end_ms)],
+        [*_reports(observers, numbers), *_distrusts(observers, dead, end_ms)],
         key=lambda change: change.at_ms,
     )
     for at_ms, together in groupby(changes, key=lambda change: change.at_ms):
         for change in together:
             if change.distrust:
-                panel.distrust(change.observer, change.distrust)
+                votes.distrust(change.observer, change.distrust)
             else:
-                panel.say(change.observer, change.node, change.verdict)
+                votes.record(change.observer, change.node, change.verdict)
         moments.insert(-1, at_ms)
-        verdicts.append(panel.verdicts())
+        verdicts.append(votes.verdicts())
     return {
-        name: _joined(
-            StateInterval(Interval(*span), *found[number])
-            for span, found in zip(pairwise(moments), verdicts[1:], strict=True)
+        name: _merge_adjacent(
+            StateInterval(Interval(*interval), *found[number])
+            for interval, found in zip(pairwise(moments), verdicts[1:], strict=True)
         )
         for name, number in numbers.items()
     }
 
 
-def _statements(observers: Sequence[Observer], numbers: Mapping[str, int]) -> Iterable[_Change]:
+def _reports(observers: Sequence[Observer], numbers: Mapping[str, int]) -> Iterable[_Change]:
     for observer, record in enumerate(observers):
-        for node, statements in record.of_others.items():
+        for node, reports in record.peer_states.items():
             if node in numbers:
-                for said in statements:
-                    yield _Change(said.at_ms, observer, numbers[node], Verdict(said.word, said.why))
+                for reported in reports:
+                    yield _Change(
+                        reported.at_ms, observer, numbers[node], Verdict(reported.state, reported.reason)
+                    )
 
 
 def _distrusts(
     observers: Sequence[Observer], dead: Mapping[str, Sequence[Interval]], end_ms: int
 ) -> Iterable[_Change]:
-    """Around the time in which an observer was dead itself. Within it, whether it is believed is decided anew."""
+    """Yield changes that exclude an observer for `MARGIN_MS` before and after each time that it was dead.
+
+    While the observer is dead, the vote itself decides whether to exclude it.
+    """
     for observer, record in enumerate(observers):
-        for span in dead.get(record.name, ()):
+        for interval in dead.get(record.name, ()):
             for from_ms, to_ms in (
-                (span.from_ms - MARGIN_MS, span.from_ms),
-                (span.to_ms, span.to_ms + MARGIN_MS),
+                (interval.from_ms - MARGIN_MS, interval.from_ms),
+                (interval.to_ms, interval.to_ms + MARGIN_MS),
             ):
                 yield _Change(from_ms, observer, -1, distrust=1)
                 yield _Change(min(to_ms, end_ms), observer, -1, distrust=-1)
 
 
-def _joined(stretches: Iterable[StateInterval]) -> list[StateInterval]:
-    """Neighbours of one word become one, with the first one's reason; empty ones go."""
+def _merge_adjacent(periods: Iterable[StateInterval]) -> list[StateInterval]:
+    """Merge adjacent intervals with the same state, keeping the first reason, and drop empty intervals."""
     result: list[StateInterval] = []
-    for stretch in stretches:
-        if stretch.span.ms <= 0:
+    for period in periods:
+        if period.interval.ms <= 0:
             continue
-        if result and result[-1].word is stretch.word and result[-1].span.to_ms == stretch.span.from_ms:
-            result[-1] = result[-1]._replace(span=Interval(result[-1].span.from_ms, stretch.span.to_ms))
+        if (
+            result
+            and result[-1].state is period.state
+            and result[-1].interval.to_ms == period.interval.from_ms
+        ):
+            result[-1] = result[-1]._replace(
+                interval=Interval(result[-1].interval.from_ms, period.interval.to_ms)
+            )
         else:
-            result.append(stretch)
+            result.append(period)
     return result
 
 
-# ---- what it knows itself --------------------------------------------------------------------------------------------
+# ---- The node's own record ----
 
 
 def _history(
-    name: str, judged: list[StateInterval], observers: Sequence[Observer], end_ms: int
+    name: str, voted: list[StateInterval], observers: Sequence[Observer], end_ms: int
 ) -> NodeHistory:
     own = next((observer for observer in observers if observer.name == name), None)
-    stretches = judged
+    periods = voted
     if own is not None:
-        stretches = _overlaid(judged, _own_stretches(own, judged, end_ms))
-    last = stretches[-1].word if stretches else ReportedState.NONE
+        periods = _overlay(voted, _own_periods(own, voted, end_ms))
+    last = periods[-1].state if periods else ReportedState.NONE
     served = next(
         (
             number
-            for number, stretch in enumerate(stretches)
-            if stretch.word in (ReportedState.UP, ReportedState.DEGRADED)
+            for number, period in enumerate(periods)
+            if period.state in (ReportedState.UP, ReportedState.DEGRADED)
         ),
         None,
     )
-    known = _joined(_filled(stretches[served:])) if served is not None else []
+    known = _merge_adjacent(_fill_gaps(periods[served:])) if served is not None else []
     if own is not None:
-        return NodeHistory(name, tuple(known), last, tuple(life.from_ms for life in own.lives))
+        return NodeHistory(name, tuple(known), last, tuple(run.from_ms for run in own.runs))
     starts = _starts_seen(name, observers)
-    return NodeHistory(name, tuple(known), last, tuple(starts), tuple(_unseen(starts, known)))
+    return NodeHistory(name, tuple(known), last, tuple(starts), tuple(_unexplained_starts(starts, known)))
 
 
-def _own_stretches(own: Observer, judged: Sequence[StateInterval], end_ms: int) -> list[StateInterval]:
-    dead = [stretch.span for stretch in judged if stretch.word.dead]
-    said = [*own.of_itself, StateChange(end_ms, ReportedState.NONE)]
-    for number, (statement, following) in enumerate(pairwise(said)):
-        if statement.word is ReportedState.FAILED:
-            # It died some time after its last sign of life. If others missed it, that was when they last heard it.
+def _own_periods(own: Observer, voted: Sequence[StateInterval], end_ms: int) -> list[StateInterval]:
+    dead = [period.interval for period in voted if period.state.dead]
+    reported = [*own.own_states, StateChange(end_ms, ReportedState.NONE)]
+    for number, (report, following) in enumerate(pairwise(reported)):
+        if report.state is ReportedState.FAILED:
+            # The process died some time after its last sign of life. If other nodes noticed, use the time at
+            # which they last heard from it.
             missed = (
-                span.from_ms
-                for span in dead
-                if statement.at_ms < span.to_ms and span.from_ms < following.at_ms
+                interval.from_ms
+                for interval in dead
+                if report.at_ms < interval.to_ms and interval.from_ms < following.at_ms
             )
-            said[number] = replace(statement, at_ms=max(statement.at_ms, next(missed, 0)))
+            reported[number] = replace(report, at_ms=max(report.at_ms, next(missed, 0)))
     return [
-        StateInterval(Interval(one.at_ms, following.at_ms), one.word, one.why)
-        for one, following in pairwise(said)
+        StateInterval(Interval(report.at_ms, following.at_ms), report.state, report.reason)
+        for report, following in pairwise(reported)
     ]
 
 
-def _overlaid(one: Sequence[StateInterval], other: Sequence[StateInterval]) -> list[StateInterval]:
-    """At each moment the greater word of two."""
-    moments = sorted({at for stretch in (*one, *other) for at in (stretch.span.from_ms, stretch.span.to_ms)})
+def _overlay(left: Sequence[StateInterval], right: Sequence[StateInterval]) -> list[StateInterval]:
+    """Combine two histories, taking the more severe state at each moment."""
+    moments = sorted(
+        {at for period in (*left, *right) for at in (period.interval.from_ms, period.interval.to_ms)}
+    )
     result = []
-    places = [0, 0]
+    positions = [0, 0]
     for from_ms, to_ms in pairwise(moments):
-        words = []
-        for side, stretches in enumerate((one, other)):
-            while places[side] < len(stretches) and stretches[places[side]].span.to_ms <= from_ms:
-                places[side] += 1
-            found = stretches[places[side]] if places[side] < len(stretches) else None
-            covers = found is not None and found.span.from_ms <= from_ms
-            words.append(Verdict(found.word, found.why) if found is not None and covers else NOTHING)
-        result.append(StateInterval(Interval(from_ms, to_ms), *max(words, key=lambda verdict: verdict.word)))
-    return _joined(result)
+        states = []
+        for side, periods in enumerate((left, right)):
+            while positions[side] < len(periods) and periods[positions[side]].interval.to_ms <= from_ms:
+                positions[side] += 1
+            found = periods[positions[side]] if positions[side] < len(periods) else None
+            covers = found is not None and found.interval.from_ms <= from_ms
+            states.append(Verdict(found.state, found.reason) if found is not None and covers else NO_VERDICT)
+        result.append(
+            StateInterval(Interval(from_ms, to_ms), *max(states, key=lambda verdict: verdict.state))
+        )
+    return _merge_adjacent(result)
 
 
-def _filled(stretches: Sequence[StateInterval]) -> list[StateInterval]:
-    """Unknown between down and down is down."""
-    result = list(stretches)
+def _fill_gaps(periods: Sequence[StateInterval]) -> list[StateInterval]:
+    """Count an unknown interval between two down intervals as down."""
+    result = list(periods)
     for number in range(1, len(result) - 1):
         before, here, after = result[number - 1 : number + 2]
-        if here.word is ReportedState.NONE and before.word.down and after.word.down:
+        if here.state is ReportedState.NONE and before.state.down and after.state.down:
             result[number] = here._replace(
-                word=before.word if before.word.dead else ReportedState.FAILED, why=before.why
+                state=before.state if before.state.dead else ReportedState.FAILED, reason=before.reason
             )
     return result
 
 
-# ---- what its incarnation tells --------------------------------------------------------------------------------------
+# ---- Restarts inferred from incarnation numbers ----
 
 
 def _starts_seen(name: str, observers: Sequence[Observer]) -> list[int]:
-    """When each incarnation but the first one known was first heard of, by anybody."""
+    """Return when any observer first saw each incarnation of the node, except the earliest incarnation."""
     first: dict[int, int] = {}
     for observer in observers:
         for at_ms, incarnation in observer.incarnations.get(name, ()):
@@ -237,13 +262,19 @@ def _starts_seen(name: str, observers: Sequence[Observer]) -> list[int]:
     return sorted(first[incarnation] for incarnation in sorted(first)[1:])
 
 
-def _unseen(starts: Sequence[int], known: Sequence[StateInterval]) -> list[int]:
-    """Starts that no outage explains: it was known to be up just before, and none is under way or ended a moment ago."""
+def _unexplained_starts(starts: Sequence[int], known: Sequence[StateInterval]) -> list[int]:
+    """Return the starts that no outage explains.
+
+    At such a start the node was up just before, and no outage was in progress or had just ended.
+    """
     up = united(
-        stretch.span for stretch in known if stretch.word in (ReportedState.UP, ReportedState.DEGRADED)
+        period.interval for period in known if period.state in (ReportedState.UP, ReportedState.DEGRADED)
     )
-    # (A silence that begins at that moment is another matter; a repair that does is that start's own.)
+    # A dead interval that begins exactly at the start is a separate outage, so shift it by 1 ms. A REPAIR
+    # interval that begins then belongs to the start.
     down = united(
-        Interval(s.span.from_ms + s.word.dead, s.span.to_ms + MARGIN_MS) for s in known if s.word.down
+        Interval(s.interval.from_ms + s.state.dead, s.interval.to_ms + MARGIN_MS)
+        for s in known
+        if s.state.down
     )
     return [at_ms for at_ms in starts if contains(up, at_ms - 1) and not contains(down, at_ms)]

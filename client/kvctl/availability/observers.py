@@ -1,9 +1,8 @@
-"""One node's record, read: when it ran, and what it said of every node while it did.
+"""Parses one node's event log into the times it was running and the states it reported for every node.
 
-Owns the meaning of `NodeEvent`s. Judges nobody: `kvctl.availability.nodes` holds the observers against each other.
-
-A record is of several *lives*: with each start of its process a node begins to watch anew, and what it said before is void from
-its last sign of life on. What it says of another node counts from when it *was* so: FAILED from the last word heard of it.
+A log spans several incarnations of the process. The reports of an incarnation expire at its last sign of
+life. A report of FAILED is backdated to the last message from the failed node. `kvctl.availability.nodes`
+reconciles the logs of different nodes.
 """
 
 from __future__ import annotations
@@ -19,72 +18,73 @@ from kvapi.v1.message_pb2 import (
     NODE_STATE_RECOVERING,
 )
 
-STOPPED = "it said that it stops"
-DIED = "its process ended without a word"
-RESTARTED = "it was started again"
+STOPPED = "graceful shutdown"
+DIED = "process exited unexpectedly"
+RESTARTED = "restarted"
 
 
 class ReportedState(IntEnum):
-    """What is said of a node; of two words about one moment the greater is believed."""
+    """A node's state as reported by an observer. If two reports conflict, the greater value wins."""
 
     NONE = 0
-    """Nothing is known."""
+    """The state is unknown."""
     UP = 1
     DEGRADED = 2
-    """Up, by its own word not able to serve everything: catching up after an absence, or short of disk space."""
+    """The node is up, but reports that it is catching up or low on disk space."""
     REPAIR = 3
-    """It runs again after an outage, and does not serve yet."""
+    """The node is running again after an outage, but does not serve yet."""
     FAILED = 4
-    """It is silent, or its process died."""
+    """The node is unresponsive, or its process died."""
     STOPPED = 5
-    """It said that it stops: a goodbye comes from nobody else, so who missed it is wrong."""
+    """The node announced its shutdown. This outranks FAILED, which means that an observer missed the message.
+    """
 
     @property
     def down(self) -> bool:
-        """Not able to serve."""
+        """True if the node cannot serve."""
         return self >= ReportedState.REPAIR
 
     @property
     def dead(self) -> bool:
-        """Not there at all: it neither answers nor votes nor observes."""
+        """True if the node is absent, so that it does not respond, vote or observe."""
         return self >= ReportedState.FAILED
 
 
 @dataclass(slots=True)
 class Incarnation:
-    """One run of a process."""
+    """One run of a node's process."""
 
     incarnation: int
     from_ms: int
     to_ms: int
-    """Its last sign of life; of the present one, when it told its record."""
+    """The last sign of life or, for the current incarnation, the time at which the log was fetched."""
     stopped: bool = False
-    """It ended by its own word."""
+    """True if the process shut down gracefully."""
 
 
 @dataclass(slots=True)
 class StateChange:
-    """From a moment on a node was so, until the next statement."""
+    """A report that a node was in `state` from `at_ms` until the next report."""
 
     at_ms: int
-    word: ReportedState
-    why: str = ""
+    state: ReportedState
+    reason: str = ""
 
 
 @dataclass(slots=True)
 class Observer:
-    """What one node's record says."""
+    """The parsed event log of one node."""
 
     name: str
-    lives: list[Incarnation] = field(default_factory=list)
-    of_itself: list[StateChange] = field(default_factory=list)
-    of_others: dict[str, list[StateChange]] = field(default_factory=dict)
+    runs: list[Incarnation] = field(default_factory=list)
+    own_states: list[StateChange] = field(default_factory=list)
+    peer_states: dict[str, list[StateChange]] = field(default_factory=dict)
     incarnations: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
-    """(when, incarnation) at which it first heard of another node's lives."""
+    """For each peer, the (time, incarnation) pairs at which this node first saw each of its incarnations."""
 
 
 def read(answer: cluster_pb2.AvailabilityResponse) -> Observer:
-    """Sorts out a record. Times that go back, as of a clock that was set, count as the latest before."""
+    """Parse a node's event log. Timestamps that go backwards, as after a clock step, are clamped."""
     reader = _Reader(answer.node)
     at_ms = 0
     for event in answer.events:
@@ -97,102 +97,112 @@ def read(answer: cluster_pb2.AvailabilityResponse) -> Observer:
 
 
 class _Reader:
-    def __init__(self, me: str) -> None:
-        self._found = Observer(me)
-        self._said: dict[str, int] = {}
-        """Incarnation that each node's last statement was about."""
+    def __init__(self, name: str) -> None:
+        self._observer = Observer(name)
+        self._reported_incarnation: dict[str, int] = {}
+        """The incarnation that the latest report on each node referred to."""
 
     def end(self, at_ms: int, started_ms: int) -> Observer:
-        """The record is told."""
-        if not self._found.lives:
-            self._found.lives.append(Incarnation(0, min(started_ms, at_ms), at_ms))
-        self._found.lives[-1].to_ms = at_ms
-        return self._found
+        """Close the current incarnation at `at_ms` and return the result."""
+        if not self._observer.runs:
+            self._observer.runs.append(Incarnation(0, min(started_ms, at_ms), at_ms))
+        self._observer.runs[-1].to_ms = at_ms
+        return self._observer
 
     def on_own_event(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
-        """It is born, or changes its own state."""
-        lives = self._found.lives
-        said = self._found.of_itself
-        if not lives or event.incarnation > lives[-1].incarnation:
-            at_ms = self._begin_life(event, at_ms)
-        life = lives[-1]
-        life.to_ms = at_ms
+        """Handle the node's own start or state change."""
+        runs = self._observer.runs
+        reports = self._observer.own_states
+        if not runs or event.incarnation > runs[-1].incarnation:
+            at_ms = self._begin_incarnation(event, at_ms)
+        run = runs[-1]
+        run.to_ms = at_ms
         if event.to == NODE_STATE_ACTIVE:
-            said.append(StateChange(at_ms, ReportedState.UP))
+            reports.append(StateChange(at_ms, ReportedState.UP))
         elif event.to == NODE_STATE_RECOVERING:
-            was = said[-1].word if said else ReportedState.NONE
-            said.append(
+            previous = reports[-1].state if reports else ReportedState.NONE
+            reports.append(
                 StateChange(
                     at_ms,
                     ReportedState.DEGRADED
-                    if was in (ReportedState.UP, ReportedState.DEGRADED)
-                    else _repaired(was),
+                    if previous in (ReportedState.UP, ReportedState.DEGRADED)
+                    else _recovering_state(previous),
                 )
             )
         elif event.to == NODE_STATE_INACTIVE:
-            life.stopped = True
-            said.append(StateChange(at_ms, ReportedState.STOPPED, STOPPED))
+            run.stopped = True
+            reports.append(StateChange(at_ms, ReportedState.STOPPED, STOPPED))
 
     def on_event(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
-        """It saw another node change its state."""
-        if not self._found.lives:
-            # The beginning of its own record is gone: it watched from here on, at the latest.
-            self._found.lives.append(Incarnation(0, at_ms, at_ms))
-        self._found.lives[-1].to_ms = at_ms
-        said = self._found.of_others.setdefault(event.node, [])
-        was = said[-1].word if said else ReportedState.NONE
+        """Handle a state change of another node."""
+        if not self._observer.runs:
+            # The start of the log has been discarded. The node has been observing since this event at the
+            # latest.
+            self._observer.runs.append(Incarnation(0, at_ms, at_ms))
+        self._observer.runs[-1].to_ms = at_ms
+        reports = self._observer.peer_states.setdefault(event.node, [])
+        previous = reports[-1].state if reports else ReportedState.NONE
         never_heard = (
             event.to == NODE_STATE_FAILED
             and getattr(event, "from") == NODE_STATE_INACTIVE
-            and was is ReportedState.NONE
+            and previous is ReportedState.NONE
         )
-        if not never_heard:  # else the incarnation says nothing
+        if not never_heard:  # The incarnation of a node that was never heard from is meaningless.
             self._note_incarnation(event, at_ms - event.silent_ms)
-        restarted = self._said.get(event.node, 0) < event.incarnation and was is not ReportedState.NONE
-        why = ""
+        restarted = (
+            self._reported_incarnation.get(event.node, 0) < event.incarnation
+            and previous is not ReportedState.NONE
+        )
+        reason = ""
         if event.to == NODE_STATE_ACTIVE:
-            word = ReportedState.UP
+            state = ReportedState.UP
         elif event.to == NODE_STATE_RECOVERING:
-            word = (
+            state = (
                 ReportedState.DEGRADED
-                if was in (ReportedState.UP, ReportedState.DEGRADED) and not restarted
-                else _repaired(was)
+                if previous in (ReportedState.UP, ReportedState.DEGRADED) and not restarted
+                else _recovering_state(previous)
             )
-            why = RESTARTED
+            reason = RESTARTED
         elif event.to == NODE_STATE_INACTIVE:
-            word = ReportedState.STOPPED
-            why = STOPPED
+            state = ReportedState.STOPPED
+            reason = STOPPED
         elif event.to == NODE_STATE_FAILED:
-            word = ReportedState.FAILED
-            why = event.why
-            at_ms = max(at_ms - event.silent_ms, said[-1].at_ms if said else 0, self._found.lives[-1].from_ms)
+            state = ReportedState.FAILED
+            reason = event.why
+            at_ms = max(
+                at_ms - event.silent_ms, reports[-1].at_ms if reports else 0, self._observer.runs[-1].from_ms
+            )
         else:
             return
         if not never_heard:
-            self._said[event.node] = event.incarnation
-        said.append(StateChange(at_ms, word, why))
+            self._reported_incarnation[event.node] = event.incarnation
+        reports.append(StateChange(at_ms, state, reason))
 
-    def _begin_life(self, event: cluster_pb2.NodeEvent, at_ms: int) -> int:
-        lives = self._found.lives
-        if lives:
-            before = lives[-1]
+    def _begin_incarnation(self, event: cluster_pb2.NodeEvent, at_ms: int) -> int:
+        runs = self._observer.runs
+        if runs:
+            before = runs[-1]
             if not before.stopped:
-                # It ran at least until its last record. Without a later sign of life it may have run until just now.
+                # The process ran at least until its last event. Without a later sign of life, assume that it
+                # ran until just before this start.
                 ended_ms = max(before.to_ms, event.last_alive_ms or at_ms - 1)
                 before.to_ms = max(before.from_ms, min(ended_ms, at_ms - 1))
-                self._found.of_itself.append(StateChange(before.to_ms, ReportedState.FAILED, DIED))
-            for said in self._found.of_others.values():
-                said.append(StateChange(max(before.to_ms, said[-1].at_ms), ReportedState.NONE))
+                self._observer.own_states.append(StateChange(before.to_ms, ReportedState.FAILED, DIED))
+            for reports in self._observer.peer_states.values():
+                reports.append(StateChange(max(before.to_ms, reports[-1].at_ms), ReportedState.NONE))
             at_ms = max(at_ms, before.to_ms + 1)
-        lives.append(Incarnation(event.incarnation, at_ms, at_ms))
+        runs.append(Incarnation(event.incarnation, at_ms, at_ms))
         return at_ms
 
     def _note_incarnation(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
-        known = self._found.incarnations.setdefault(event.node, [])
+        known = self._observer.incarnations.setdefault(event.node, [])
         if event.incarnation and (not known or event.incarnation > known[-1][1]):
             known.append((at_ms, event.incarnation))
 
 
-def _repaired(was: ReportedState) -> ReportedState:
-    """Who runs and does not serve yet: after an outage that is a part of it; where nothing is known, it says nothing."""
-    return ReportedState.REPAIR if was is not ReportedState.NONE else ReportedState.NONE
+def _recovering_state(previous: ReportedState) -> ReportedState:
+    """Return the state of a node that is running but not serving yet.
+
+    This extends a preceding outage. If the previous state is unknown, it stays unknown.
+    """
+    return ReportedState.REPAIR if previous is not ReportedState.NONE else ReportedState.NONE

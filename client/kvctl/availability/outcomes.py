@@ -1,7 +1,7 @@
-"""How requests ended: what counts as answered, and the share of it.
+"""Classifies request outcomes as answered or unanswered, and computes success rates.
 
-Owns which outcomes are the cluster's debt. An error that tells the caller something about its own request, as COMPARE_FAILED,
-is an answer: a perfect cluster would have given the same one.
+An error about the request itself, such as COMPARE_FAILED, counts as answered, because a fully available
+cluster would return the same error.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ ANSWERS: Final = (
 )
 """Outcomes that count as answered."""
 NOT_COUNTED: Final = ("CANCELLED",)
-"""Callers that gave up on their own."""
+"""Outcomes that count neither way, because the caller cancelled the request."""
 PREFIX = "CONSISTENCY_"
 
 
 def is_owed(outcome: str) -> bool:
-    """Whether the cluster owed an answer and gave none."""
+    """Return True if the outcome means that the cluster failed to serve the request."""
     return outcome not in ANSWERS + NOT_COUNTED
 
 
 def success_rates(counts: Mapping[tuple[str, str, str], int]) -> tuple[SuccessRate, ...]:
-    """By (operation, consistency, outcome), summed up: by operation and consistency."""
+    """Group counts keyed by (operation, consistency, outcome) into one rate per operation and consistency."""
     by_kind: dict[tuple[str, str], dict[str, int]] = {}
     for (operation, consistency, outcome), count in sorted(counts.items()):
         kind = by_kind.setdefault((operation, consistency), {})
@@ -56,26 +56,25 @@ def success_rates(counts: Mapping[tuple[str, str, str], int]) -> tuple[SuccessRa
 
 
 def lost_text(found: Availability) -> str:
-    """What the nodes' counts leave out of the window, in a sentence; empty: nothing that a node ever counted."""
+    """Return a sentence that names the nodes whose request counts were lost in a restart, or "" if none."""
     lost = found.lost_counts
     if not lost:
         return ""
     latest = time_text(max(found.counted[name].from_ms for name in lost))
-    again = (
-        "its counts when it started again"
-        if len(lost) == 1
-        else "their counts when they started again, the last"
-    )
-    return f"{listed(lost)} lost {again} at {latest}: how requests ended there before is not known."
+    when = f"at {latest}" if len(lost) == 1 else f"(most recently at {latest})"
+    return f"{listed(lost)} restarted {when}, so earlier request counts are missing."
 
 
 def of_nodes(answers: Iterable[cluster_pb2.AvailabilityResponse]) -> tuple[SuccessRate, ...]:
-    """As the nodes answered, since each one's start. Without calls to other services ("cluster.Status"), and without what nodes
-    ask each other ("txn/prepare"): whatever becomes of that, the transaction has an outcome of its own."""
+    """Return the success rates that the nodes counted since they started.
+
+    Calls to other services, such as "cluster.Status", are excluded. So are internal requests, such as
+    "txn/prepare", because their transaction has its own outcome.
+    """
     counts: dict[tuple[str, str, str], int] = {}
     for answer in answers:
-        for each in (each for each in answer.outcomes if each.operation.isalpha()):
-            consistency = kv_pb2.Consistency.Name(each.consistency).removeprefix(PREFIX)
-            key = each.operation, consistency, each.outcome
-            counts[key] = counts.get(key, 0) + each.count
+        for entry in (entry for entry in answer.outcomes if entry.operation.isalpha()):
+            consistency = kv_pb2.Consistency.Name(entry.consistency).removeprefix(PREFIX)
+            key = entry.operation, consistency, entry.outcome
+            counts[key] = counts.get(key, 0) + entry.count
     return success_rates(counts)

@@ -1,8 +1,8 @@
-"""Which shards had no leader when: from the leaderships on record, and from when the nodes that led were there.
+"""Determines when each shard had no leader, from the recorded elections and the nodes' histories.
 
-Owns the rule: a shard is available while a node leads it that could serve and is not dead, and a majority of its replicas is
-not dead. A leadership lasts from the first entry committed in its term to the last word that the next leader heard of it, or to
-its own process's end.
+A shard is available while it has a live leader that can serve and a majority of its replicas is alive. A
+leadership starts with the first entry committed in its term. It ends with the last message that the next
+leader received from it, or when the leader's process ends.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
-from kvctl.availability.intervals import Interval, Spans, shared_by, united, without
+from kvctl.availability.intervals import Interval, Intervals, shared_by, united, without
 from kvctl.availability.model import Election, Outage
 from kvctl.availability.nodes import MARGIN_MS, NodeHistory
 from kvctl.availability.observers import ReportedState
@@ -22,10 +22,10 @@ UNKNOWN = "UNSPECIFIED"
 
 @dataclass(frozen=True, slots=True)
 class ShardHistory:
-    """How a shard was, from its first known leadership on."""
+    """The leaders and outages of a shard since its first known election."""
 
     shard: int
-    observed: Spans
+    observed: Intervals
     led: tuple[tuple[str, Interval], ...]
     elections: tuple[Election, ...]
     outages: tuple[Outage, ...]
@@ -37,16 +37,17 @@ def histories(
     replicas: Mapping[int, Sequence[str]],
     end_ms: int,
 ) -> tuple[ShardHistory, ...]:
-    """Of every shard that somebody knows of; `replicas` of those whose placement is known."""
+    """Return the history of every shard that appears in `answers` or `replicas`."""
     by_shard: dict[int, dict[int, list[tuple[bool, bool, int, Election]]]] = {
         shard: {} for shard in sorted(replicas)
     }
     for answer in answers:
         for event in answer.leaderships:
             election = _election(event)
-            # The leader's own record is best; then that of a follower which knew who led before; then the earliest.
-            told = (event.leader != answer.node, election.cause == UNKNOWN, event.at_ms, election)
-            by_shard.setdefault(event.shard, {}).setdefault(event.term, []).append(told)
+            # Prefer the leader's own record, then that of a follower that knew the previous leader, then the
+            # earliest.
+            candidate = (event.leader != answer.node, election.cause == UNKNOWN, event.at_ms, election)
+            by_shard.setdefault(event.shard, {}).setdefault(event.term, []).append(candidate)
     return tuple(
         _history(
             shard,
@@ -67,8 +68,8 @@ def _election(event: cluster_pb2.LeadershipEvent) -> Election:
     )
 
 
-def _no_majority(replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Spans:
-    """When at least half of the replicas were not there."""
+def _no_majority(replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Intervals:
+    """Return the times at which at least half of the replicas were dead."""
     dead = [nodes[name].dead for name in replicas if name in nodes]
     return shared_by(dead, (len(replicas) + 1) // 2) if replicas else ()
 
@@ -76,15 +77,15 @@ def _no_majority(replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> S
 def _leaderless_since(
     answers: Sequence[cluster_pb2.AvailabilityResponse], shard: int, replicas: Sequence[str], end_ms: int
 ) -> int | None:
-    """Since when there is no leader now: if not one of the replicas that answered knows of any."""
-    asked = [answer for answer in answers if not replicas or answer.node in replicas]
+    """Return the time since which the shard has had no leader, or None if a responding replica knows one."""
+    relevant = [answer for answer in answers if not replicas or answer.node in replicas]
     waiting = {
         answer.node: waits.since_ms
-        for answer in asked
+        for answer in relevant
         for waits in answer.without_leader
         if waits.shard == shard
     }
-    if not waiting or (replicas and len(waiting) < len(asked)):
+    if not waiting or (replicas and len(waiting) < len(relevant)):
         return None
     return end_ms - min(waiting.values())
 
@@ -109,25 +110,25 @@ def _history(
             until = end_ms if leaderless_since is None else leaderless_since
         until = _end_of_process(nodes.get(election.leader), election.at_ms, until)
         dead = nodes[election.leader].dead if election.leader in nodes else ()
-        for span in without(united([Interval(election.at_ms, until)]), united([*dead, *no_majority])):
-            led.append((election.leader, span))
+        for interval in without(united([Interval(election.at_ms, until)]), united([*dead, *no_majority])):
+            led.append((election.leader, interval))
     observed = united([Interval(elections[0].at_ms, end_ms)])
-    gaps = without(observed, united(span for _, span in led))
+    gaps = without(observed, united(interval for _, interval in led))
     outages = tuple(_outage(gap, elections, replicas, nodes) for gap in gaps)
     return ShardHistory(shard, observed, tuple(led), tuple(elections), outages)
 
 
 def _end_of_process(leader: NodeHistory | None, from_ms: int, to_ms: int) -> int:
-    """Where a leadership ends because its node started anew: who restarts leads nothing."""
+    """Return the end of a leadership, which is earlier than `to_ms` if the leader restarted in between."""
     if leader is None:
         return to_ms
     start = next((at_ms for at_ms in leader.starts if from_ms < at_ms <= to_ms), None)
     if start is None:
         return to_ms
     ended = [
-        s.span.from_ms
-        for s in leader.stretches
-        if s.word.dead and from_ms < s.span.to_ms <= start + MARGIN_MS
+        s.interval.from_ms
+        for s in leader.periods
+        if s.state.dead and from_ms < s.interval.to_ms <= start + MARGIN_MS
     ]
     return max(from_ms, min([*ended, start]))
 
@@ -135,27 +136,30 @@ def _end_of_process(leader: NodeHistory | None, from_ms: int, to_ms: int) -> int
 def _outage(
     gap: Interval, elections: Sequence[Election], replicas: Sequence[str], nodes: Mapping[str, NodeHistory]
 ) -> Outage:
-    """Why it was without a leader: what the next leader says; where the old one came back, how that was."""
+    """Build the outage for a leaderless gap.
+
+    The reason comes from the election that ended the gap or, without one, from the state of the replicas.
+    """
     before = max(
         (election for election in elections if election.at_ms <= gap.from_ms),
         key=lambda election: election.term,
     )
     after = next((election for election in elections if gap.from_ms < election.at_ms <= gap.to_ms), None)
-    missed = [
-        nodes[name].word_at(gap.from_ms) for name in sorted({before.leader, *replicas}) if name in nodes
+    states = [
+        nodes[name].state_at(gap.from_ms) for name in sorted({before.leader, *replicas}) if name in nodes
     ]
-    stopped = any(word.dead for word in missed) and ReportedState.FAILED not in missed
+    stopped = any(state.dead for state in states) and ReportedState.FAILED not in states
     if after is None:
-        return Outage(gap, stopped, f"{before.leader} was not there")
+        return Outage(gap, stopped, f"leader {before.leader} was unavailable")
     planned = after.cause == "TRANSFER" or (after.cause in ("START", UNKNOWN) and stopped)
-    return Outage(gap, planned, _words(after, before.leader))
+    return Outage(gap, planned, _describe_election(after, before.leader))
 
 
-def _words(election: Election, previous: str) -> str:
+def _describe_election(election: Election, previous: str) -> str:
     previous = election.previous or previous
     return {
-        "START": f"{election.leader} leads after a start",
-        "NODE_FAILED": f"{previous} was FAILED, {election.leader} leads",
-        "TIMEOUT": f"{previous} was not heard, {election.leader} leads",
-        "TRANSFER": f"{previous} handed over to {election.leader}",
-    }.get(election.cause, f"{election.leader} leads")
+        "START": f"{election.leader} was elected after a start",
+        "NODE_FAILED": f"{previous} failed, {election.leader} was elected",
+        "TIMEOUT": f"{previous} timed out, {election.leader} was elected",
+        "TRANSFER": f"{previous} transferred leadership to {election.leader}",
+    }.get(election.cause, f"{election.leader} was elected")

@@ -1,6 +1,6 @@
-"""A timeline as text: a line a node and a shard, a character a stretch of time.
+"""Renders availability as a text timeline with one line for the cluster, each node and each shard.
 
-Owns what stands for what. A character shows the worst that happened within its time, so that no outage is too short to be seen.
+Each character shows the worst state within its time slice, so even the shortest outage is visible.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvctl.availability.intervals import Interval, Spans
+from kvctl.availability.intervals import Interval, Intervals
 from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
 from kvctl.cli.format import time_text
 
 
 class Cell(IntEnum):
-    """What a character stands for, the worst last."""
+    """The state that one character shows, in order of increasing severity."""
 
     UNKNOWN = 0
     UP = 1
@@ -25,7 +25,7 @@ class Cell(IntEnum):
     FAILED = 5
 
 
-SIGNS = {
+SYMBOLS = {
     Cell.UNKNOWN: "·",
     Cell.UP: "━",
     Cell.ELECTION: "┿",
@@ -33,68 +33,73 @@ SIGNS = {
     Cell.PLANNED: "░",
     Cell.FAILED: "█",
 }
-WORDS = {
-    Cell.UNKNOWN: "not known",
+LABELS = {
+    Cell.UNKNOWN: "unknown",
     Cell.UP: "up",
-    Cell.ELECTION: "a new leader",
+    Cell.ELECTION: "election",
     Cell.RECOVERING: "recovering",
-    Cell.PLANNED: "stopped, or handed over",
+    Cell.PLANNED: "planned outage",
     Cell.FAILED: "failed",
 }
 
 
 class Line(NamedTuple):
-    """What it is about, and its characters."""
+    """One labelled line of the timeline."""
 
     label: str
     cells: tuple[Cell, ...]
 
 
 def lines(found: Availability, width: int) -> list[Line]:
-    """The system, every node, every shard, `width` characters each."""
+    """Return the lines for the cluster, each node and each shard, with `width` cells each."""
     window = found.window
     return [
-        Line("system", _drawn(window, width, found.system.observed, found.system.outages)),
-        *(Line(node.name, _of_node(window, width, node)) for node in found.nodes),
-        *(Line(f"shard {shard.shard}", _of_shard(window, width, shard)) for shard in found.shards),
+        Line("system", _cells(window, width, found.system.observed, found.system.outages)),
+        *(Line(node.name, _node_cells(window, width, node)) for node in found.nodes),
+        *(Line(f"shard {shard.shard}", _shard_cells(window, width, shard)) for shard in found.shards),
     ]
 
 
 def axis(window: Interval, width: int) -> str:
-    """Begin and end of the window, at both ends of a line."""
+    """Return a line with the start of the window on the left and its end on the right."""
     begin = time_text(window.from_ms)
     end = time_text(window.to_ms)
     return begin + end.rjust(max(width - len(begin), len(end) + 1))
 
 
-def _of_node(window: Interval, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
-    return _drawn(
-        window, width, node.observed, node.outages, [(Cell.RECOVERING, span) for span in node.recovering]
+def _node_cells(window: Interval, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
+    return _cells(
+        window,
+        width,
+        node.observed,
+        node.outages,
+        [(Cell.RECOVERING, interval) for interval in node.recovering],
     )
 
 
-def _of_shard(window: Interval, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
+def _shard_cells(window: Interval, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
     elections = [(Cell.ELECTION, Interval(election.at_ms, election.at_ms)) for election in shard.elections]
-    return _drawn(window, width, shard.observed, shard.outages, elections)
+    return _cells(window, width, shard.observed, shard.outages, elections)
 
 
-def _drawn(
+def _cells(
     window: Interval,
     width: int,
-    observed: Spans,
+    observed: Intervals,
     outages: Iterable[Outage],
-    more: Iterable[tuple[Cell, Interval]] = (),
+    extra: Iterable[tuple[Cell, Interval]] = (),
 ) -> tuple[Cell, ...]:
     cells = [Cell.UNKNOWN] * width
-    marks = [(Cell.UP, span) for span in observed]
-    marks += [(Cell.PLANNED if outage.planned else Cell.FAILED, outage.span) for outage in outages]
-    for cell, span in (*marks, *more):
-        for place in range(
-            _place(span.from_ms, window, width), _place(max(span.to_ms - 1, span.from_ms), window, width) + 1
+    marks = [(Cell.UP, interval) for interval in observed]
+    marks += [(Cell.PLANNED if outage.planned else Cell.FAILED, outage.interval) for outage in outages]
+    for cell, interval in (*marks, *extra):
+        for column in range(
+            _column(interval.from_ms, window, width),
+            _column(max(interval.to_ms - 1, interval.from_ms), window, width) + 1,
         ):
-            cells[place] = max(cells[place], cell)
+            cells[column] = max(cells[column], cell)
     return tuple(cells)
 
 
-def _place(at_ms: int, window: Interval, width: int) -> int:
+def _column(at_ms: int, window: Interval, width: int) -> int:
     return min(max((at_ms - window.from_ms) * width // max(window.ms, 1), 0), width - 1)

@@ -1,18 +1,17 @@
-"""Availability as JSON values, for programs: every moment as Unix milliseconds and as text, every share from 0 to 1."""
+"""Converts availability results to JSON. Times appear as text and Unix milliseconds, shares as fractions."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvctl.availability.intervals import Interval, Spans
+from kvctl.availability.intervals import Interval, Intervals
 from kvctl.availability.model import Availability, Election, Figures, Outage, SuccessRate
 from kvctl.cli.format import time_text
 
 
 def as_json(found: Availability) -> dict[str, Any]:
-    """All of it."""
     return {
-        "window": _span(found.window),
+        "window": _interval(found.window),
         "observers": list(found.observers),
         "missing": dict(found.missing),
         "clock_spread_ms": found.clock_spread_ms,
@@ -22,12 +21,12 @@ def as_json(found: Availability) -> dict[str, Any]:
             | _figures(node.figures)
             | {
                 "outages": _outages(node.outages),
-                "observed": _spans(node.observed),
-                "recovering": _spans(node.recovering),
+                "observed": _intervals(node.observed),
+                "recovering": _intervals(node.recovering),
             }
-            | {"starts": [_moment(at_ms) for at_ms in node.starts]}
+            | {"starts": [_timestamp(at_ms) for at_ms in node.starts]}
             | {
-                "requests_since": _moment(found.counted[node.name].from_ms)
+                "requests_since": _timestamp(found.counted[node.name].from_ms)
                 if node.name in found.counted
                 else None
             }
@@ -36,9 +35,9 @@ def as_json(found: Availability) -> dict[str, Any]:
         "shards": [
             {"shard": shard.shard, "leader": shard.leader or None}
             | _figures(shard.figures)
-            | {"outages": _outages(shard.outages), "observed": _spans(shard.observed)}
+            | {"outages": _outages(shard.outages), "observed": _intervals(shard.observed)}
             | {"elections": [_election(election) for election in shard.elections]}
-            | {"led": [{"leader": leader} | _span(span) for leader, span in shard.led]}
+            | {"leaderships": [{"leader": leader} | _interval(interval) for leader, interval in shard.led]}
             for shard in found.shards
         ],
         "requests": [_rate(rate) for rate in found.outcomes],
@@ -46,22 +45,22 @@ def as_json(found: Availability) -> dict[str, Any]:
     }
 
 
-def _moment(at_ms: int) -> dict[str, Any]:
+def _timestamp(at_ms: int) -> dict[str, Any]:
     return {"time": time_text(at_ms), "at_ms": at_ms}
 
 
-def _span(span: Interval) -> dict[str, Any]:
+def _interval(interval: Interval) -> dict[str, Any]:
     return {
-        "from": time_text(span.from_ms),
-        "to": time_text(span.to_ms),
-        "from_ms": span.from_ms,
-        "to_ms": span.to_ms,
-        "duration_ms": span.ms,
+        "from": time_text(interval.from_ms),
+        "to": time_text(interval.to_ms),
+        "from_ms": interval.from_ms,
+        "to_ms": interval.to_ms,
+        "duration_ms": interval.ms,
     }
 
 
-def _spans(spans: Spans) -> list[dict[str, Any]]:
-    return [_span(span) for span in spans]
+def _intervals(intervals: Intervals) -> list[dict[str, Any]]:
+    return [_interval(interval) for interval in intervals]
 
 
 def _outages(outages: tuple[Outage, ...]) -> list[dict[str, Any]]:
@@ -69,11 +68,11 @@ def _outages(outages: tuple[Outage, ...]) -> list[dict[str, Any]]:
 
 
 def _outage(outage: Outage) -> dict[str, Any]:
-    return _span(outage.span) | {
+    return _interval(outage.interval) | {
         "planned": outage.planned,
         "began_before": outage.began_before,
         "ongoing": outage.ongoing,
-        "why": outage.why,
+        "reason": outage.reason,
     }
 
 
@@ -88,12 +87,12 @@ def _figures(figures: Figures) -> dict[str, Any]:
         "stops": figures.stops,
         "mttf_ms": figures.mttf_ms,
         "mttr_ms": figures.mttr_ms,
-        "longest_ms": figures.longest.span.ms if figures.longest else None,
+        "longest_ms": figures.longest.interval.ms if figures.longest else None,
     }
 
 
 def _election(election: Election) -> dict[str, Any]:
-    return _moment(election.at_ms) | {
+    return _timestamp(election.at_ms) | {
         "term": election.term,
         "leader": election.leader,
         "previous": election.previous or None,

@@ -1,6 +1,6 @@
-"""The observers at one moment: who says what of whom, and what follows for each node.
+"""Decides each node's state at one moment by a vote among the observers.
 
-Owns the vote. Knows no time: `kvctl.availability.nodes` moves it from change to change.
+The vote has no notion of time. `kvctl.availability.nodes` feeds it the reports in order.
 """
 
 from __future__ import annotations
@@ -12,84 +12,102 @@ from kvctl.availability.observers import ReportedState
 
 
 class Verdict(NamedTuple):
-    """What is believed of a node, and the words of who said so."""
+    """A node's state, with the reason that the observer gave."""
 
-    word: ReportedState
-    why: str = ""
+    state: ReportedState
+    reason: str = ""
 
 
-NOTHING = Verdict(ReportedState.NONE)
+NO_VERDICT = Verdict(ReportedState.NONE)
 
 
 class ObserverVotes:
-    """Nodes and observers by their numbers; an observer is one of the nodes, or -1 where it is none of those asked about."""
+    """The current report of each observer on each node.
+
+    Nodes and observers are identified by index. `observers` maps each observer to its node index, or to -1 if
+    it is not among the nodes being voted on.
+    """
 
     def __init__(self, nodes: int, observers: Sequence[int]) -> None:
         self._observers = observers
-        self._said: list[dict[int, Verdict]] = [{} for _ in range(nodes)]
-        """Of each node: by observer."""
+        self._reports: list[dict[int, Verdict]] = [{} for _ in range(nodes)]
+        """For each node, the reports by observer."""
         self._distrust = [0] * len(observers)
 
-    def say(self, observer: int, node: int, verdict: Verdict) -> None:
-        """From now on the observer says this of a node."""
-        self._said[node].pop(observer, None)
-        if verdict.word is not ReportedState.NONE:
-            self._said[node][observer] = verdict
+    def record(self, observer: int, node: int, verdict: Verdict) -> None:
+        """Replace the observer's report on the node."""
+        self._reports[node].pop(observer, None)
+        if verdict.state is not ReportedState.NONE:
+            self._reports[node][observer] = verdict
 
     def distrust(self, observer: int, step: int) -> None:
-        """One reason more, or less, not to believe the observer."""
+        """Add `step` to the observer's distrust count. Its reports are ignored while that is positive."""
         self._distrust[observer] += step
 
     def verdicts(self) -> list[Verdict]:
-        """Of every node, worst first: who is dead says nothing any more of those who are judged after it."""
+        """Return the verdict on each node.
+
+        Nodes are decided worst first, and a node found dead has no vote on the remaining nodes.
+        """
         trusted = {number: node for number, node in enumerate(self._observers) if not self._distrust[number]}
-        verdicts = [NOTHING] * len(self._said)
+        verdicts = [NO_VERDICT] * len(self._reports)
         suspects = [
             node
-            for node, said in enumerate(self._said)
-            if any(verdict.word.dead for verdict in said.values())
+            for node, reports in enumerate(self._reports)
+            if any(verdict.state.dead for verdict in reports.values())
         ]
         while suspects:
             worst = {
-                node: (_share_dead(self._of(node, trusted)), self._accuses(node, suspects, trusted))
+                node: (
+                    _share_dead(self._trusted_reports(node, trusted)),
+                    self._count_accusations(node, suspects, trusted),
+                )
                 for node in suspects
             }
-            share, accuses = max(worst.values())
+            share, accusations = max(worst.values())
             if share < 0.5:
                 break
-            for node in [node for node in suspects if worst[node] == (share, accuses)]:
-                verdicts[node] = max(self._of(node, trusted))
+            for node in [node for node in suspects if worst[node] == (share, accusations)]:
+                verdicts[node] = max(self._trusted_reports(node, trusted))
                 suspects.remove(node)
             trusted = {
-                number: node for number, node in trusted.items() if node < 0 or not verdicts[node].word.dead
+                number: node for number, node in trusted.items() if node < 0 or not verdicts[node].state.dead
             }
         for node, verdict in enumerate(verdicts):
-            if verdict is NOTHING:
-                verdicts[node] = _of_living(self._of(node, trusted))
+            if verdict is NO_VERDICT:
+                verdicts[node] = _live_verdict(self._trusted_reports(node, trusted))
         return verdicts
 
-    def _accuses(self, accuser: int, suspects: Iterable[int], trusted: dict[int, int]) -> int:
-        """How many suspects it calls dead itself: of two who are equally suspect, who was cut off says so of more others."""
-        said = (
+    def _count_accusations(self, accuser: int, suspects: Iterable[int], trusted: dict[int, int]) -> int:
+        """Return how many other suspects `accuser` reports dead.
+
+        This breaks ties: of two equally suspect nodes, the partitioned one reports more nodes dead.
+        """
+        reports = (
             verdict
             for node in suspects
-            for observer, verdict in self._said[node].items()
+            for observer, verdict in self._reports[node].items()
             if node != accuser and trusted.get(observer) == accuser
         )
-        return sum(verdict.word.dead for verdict in said)
+        return sum(verdict.state.dead for verdict in reports)
 
-    def _of(self, node: int, trusted: dict[int, int]) -> list[Verdict]:
-        return [said for observer, said in self._said[node].items() if trusted.get(observer, node) != node]
-
-
-def _share_dead(said: Sequence[Verdict]) -> float:
-    return sum(verdict.word.dead for verdict in said) / len(said) if said else 0.0
+    def _trusted_reports(self, node: int, trusted: dict[int, int]) -> list[Verdict]:
+        reports = self._reports[node].items()
+        return [report for observer, report in reports if trusted.get(observer, node) != node]
 
 
-def _of_living(said: Iterable[Verdict]) -> Verdict:
-    """Of a node that is not dead: in repair, or degraded, if at least half say that, or worse; they have it from itself."""
-    words = [verdict.word for verdict in said if not verdict.word.dead]
-    for word in (ReportedState.REPAIR, ReportedState.DEGRADED):
-        if words and 2 * sum(one >= word for one in words) >= len(words):
-            return Verdict(word)
-    return Verdict(ReportedState.UP) if words else NOTHING
+def _share_dead(reports: Sequence[Verdict]) -> float:
+    return sum(verdict.state.dead for verdict in reports) / len(reports) if reports else 0.0
+
+
+def _live_verdict(reports: Iterable[Verdict]) -> Verdict:
+    """Return the verdict on a live node.
+
+    The verdict is REPAIR or DEGRADED if at least half of the observers report that state or a worse one.
+    Observers learn these states from the node itself.
+    """
+    states = [verdict.state for verdict in reports if not verdict.state.dead]
+    for state in (ReportedState.REPAIR, ReportedState.DEGRADED):
+        if states and 2 * sum(reported >= state for reported in states) >= len(states):
+            return Verdict(state)
+    return Verdict(ReportedState.UP) if states else NO_VERDICT

@@ -1,6 +1,6 @@
-"""`kvctl availability`: how available the cluster was, by its nodes' own records.
+"""The `kvctl availability` command, which shows uptime and outages from the nodes' records.
 
-Owns the options and how the answer looks. What it says is computed in `kvctl.availability.merge`.
+The figures are computed in `kvctl.availability.merge`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.availability.timeline import SIGNS, WORDS, Cell, axis, lines
+from kvctl.availability.timeline import LABELS, SYMBOLS, Cell, axis, lines
 from kvctl.cli.errors import printable, usage
 from kvctl.cli.format import duration_text, time_text
 from kvctl.cli.options import CLUSTER, Context, app, command
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
     from kvctl.availability.model import Availability, Figures, Outage, ShardAvailability, SuccessRate
 
 CLOCK_SPREAD_MS = 100
-"""Clocks that are further apart are worth a word."""
+"""A clock skew above this is reported in a notice."""
 TIMELINE_WIDTH_MAX = 120
 LABEL_WIDTH_MAX = 24
-LINES_OF_SHARDS_MAX = 16
-"""More shards have lines only where something happened."""
+SHARD_LINES_MAX = 16
+"""With more shards than this, the timeline shows only the shards that had an outage or an election."""
 _COLOURS = {
     Cell.UP: "green",
     Cell.ELECTION: "cyan",
@@ -45,7 +45,10 @@ _COLOURS = {
 FromOption = Annotated[
     str,
     typer.Option(
-        "--since", "--from", metavar="TIME", help="15m, 2h, 7d ago, or ISO 8601. Default: the first record."
+        "--since",
+        "--from",
+        metavar="TIME",
+        help="Start of the period: an age (15m, 2h, 7d) or an ISO 8601 time. Default: the first record.",
     ),
 ]
 ToOption = Annotated[str, typer.Option("--to", metavar="TIME", help="End of the period. Default: now.")]
@@ -54,7 +57,7 @@ TracesOption = Annotated[
     typer.Option(
         "--traces",
         metavar="FILE",
-        help="Clients' traces, files or directories: what clients saw. Repeatable.",
+        help="Also show success rates from this client trace file or directory. Repeatable.",
     ),
 ]
 OutagesOption = Annotated[bool, typer.Option("--outages", help="List each outage, with its reason.")]
@@ -68,7 +71,7 @@ def show(
     traces: TracesOption = None,
     outages: OutagesOption = False,
 ) -> Result:
-    """Show how available the cluster was: uptime, failures, MTTF, MTTR, time without leaders, answered requests."""
+    """Show uptime, failures, MTTF, MTTR, leaderless time and request success rates."""
     from kvctl.availability.fetch import collect
     from kvctl.availability.merge import availability
     from kvctl.availability.to_json import as_json
@@ -81,10 +84,10 @@ def show(
     found = availability(collected.answers, collected.missing, collected.replicas, window, clients)
     if found.window.ms <= 0:
         raise usage(
-            f"nothing is recorded of a time before {time_text(found.window.to_ms)}",
-            "leave --to away, or make it later",
+            f"no records exist before {time_text(found.window.to_ms)}",
+            "omit --to, or pass a later time",
         )
-    return Result(as_json(found), [*map(Notice, notes(found)), *parts_of(found, outages)])
+    return Result(as_json(found), [*map(Notice, _warnings(found)), *_text_parts(found, outages)])
 
 
 def _window(from_: str, to: str) -> tuple[int | None, int | None]:
@@ -92,7 +95,7 @@ def _window(from_: str, to: str) -> tuple[int | None, int | None]:
     begin = moment_ms("--since", from_, now_s) if from_ else None
     end = moment_ms("--to", to, now_s) if to else None
     if begin is not None and (end if end is not None else int(now_s * 1000)) <= begin:
-        raise usage("that time ends before it begins", "for example --from 2h --to 1h")
+        raise usage("the period ends before it starts", "for example, use --from 2h --to 1h")
     return begin, end
 
 
@@ -103,25 +106,26 @@ def _clients(paths: Iterable[Path], window: tuple[int | None, int | None]) -> tu
     reading = Reading()
     found = of_clients(read_files(paths, reading), *window)
     if reading.damaged_lines:
-        note(f"{reading.damaged_lines:,} damaged lines of traces skipped")
+        note(f"skipped {reading.damaged_lines:,} corrupt lines in the trace files")
     if not found:
-        note("no client's operation in these traces and that time")
+        note("the traces contain no client operations in this period")
     return found
 
 
-# ---- for people ------------------------------------------------------------------------------------------------------
+# ---- Text output ----
 
 
-def notes(found: Availability) -> Iterable[str]:
-    """What a person should know about where it is from."""
-    for node, why in sorted(found.missing.items()):
-        yield f"without {node}'s own record: {why}"
+def _warnings(found: Availability) -> Iterable[str]:
+    """Yield warnings about missing records and clock skew."""
+    for node, reason in sorted(found.missing.items()):
+        yield f"the record of {node} is missing: {reason}"
     if found.clock_spread_ms > CLOCK_SPREAD_MS:
-        yield f"the nodes' clocks are up to {duration_text(found.clock_spread_ms / 1000)} apart: times are no better than that"
+        skew = duration_text(found.clock_spread_ms / 1000)
+        yield f"the nodes' clocks differ by up to {skew}, so times may be off by that much"
 
 
-def parts_of(found: Availability, outages: bool) -> list[Part]:
-    """Everything, as tables and lines."""
+def _text_parts(found: Availability, outages: bool) -> list[Part]:
+    """Return the text output: the timeline and the tables."""
     from kvctl.availability.outcomes import lost_text
 
     window = found.window
@@ -135,22 +139,22 @@ def parts_of(found: Availability, outages: bool) -> list[Part]:
     shard_rows = [_shard_row(shard) for shard in found.shards]
     numbers = f"shard {RIGHT} leaderless elections"
     parts: list[Part] = [
-        f"{times}, as {observers} saw it\n",
-        Renderable(lambda width: drawn(found, width) + "\n"),
+        f"{times}, observed by {observers}\n",
+        Renderable(lambda width: _render_timeline(found, width) + "\n"),
         Table(["node", "state", *HEADERS], rows, right=RIGHT, wide="stopped"),
         "",
         Table(["shard", "leader", *SHARD_HEADERS], shard_rows, right=numbers, wide="leaderless"),
     ]
     counted = ", ".join(
-        f"{name} {duration_text(span.ms / 1000)}" for name, span in sorted(found.counted.items())
+        f"{name} {duration_text(interval.ms / 1000)}" for name, interval in sorted(found.counted.items())
     )
     for title, rates, remark in (
         (
-            f"Requests as the nodes answered them, since each node's start: {counted}",
+            f"Requests counted by the nodes since each started: {counted}",
             found.outcomes,
             lost_text(found),
         ),
-        ("Operations as clients saw them, with all their attempts", found.clients, ""),
+        ("Operations seen by clients, including retries", found.clients, ""),
     ):
         if rates:
             parts += ["", *_rates_parts(title, rates), *([f"({remark})"] if remark else [])]
@@ -158,12 +162,12 @@ def parts_of(found: Availability, outages: bool) -> list[Part]:
 
 
 HEADERS = ("up", "failures", "MTTF", "MTTR", "longest", "stops", "stopped")
-SHARD_HEADERS = ("up", "failures", "leaderless", "longest", "elections", "because of")
+SHARD_HEADERS = ("up", "failures", "leaderless", "longest", "elections", "causes")
 RIGHT = "up failures MTTF MTTR longest stops stopped"
 
 
 def percent_text(share: float | None) -> str:
-    """A share for a person, never rounded up to 100 %."""
+    """Format a fraction as a percentage, rounding down so that only exactly 1 shows as 100 %."""
     if share is None:
         return ""
     if share >= 1:
@@ -192,7 +196,9 @@ def _cells(figures: Figures) -> list[object]:
 
 def _longest(figures: Figures) -> str:
     longest = figures.longest
-    return duration_text(longest.span.ms / 1000) + (" so far" if longest.ongoing else "") if longest else ""
+    return (
+        duration_text(longest.interval.ms / 1000) + (" so far" if longest.ongoing else "") if longest else ""
+    )
 
 
 def _shard_row(shard: ShardAvailability) -> list[object]:
@@ -206,62 +212,69 @@ def _shard_row(shard: ShardAvailability) -> list[object]:
         percent_text(figures.uptime_share),
         figures.failures,
         duration_text(figures.down_ms / 1000),
-        duration_text(max((outage.span.ms for outage in shard.outages), default=0) / 1000),
+        duration_text(max((outage.interval.ms for outage in shard.outages), default=0) / 1000),
         len(shard.elections),
         ", ".join(f"{cause} {count}" for cause, count in sorted(causes.items())),
     ]
 
 
 def _rates_parts(title: str, rates: Sequence[SuccessRate]) -> Iterator[Part]:
-    """Which share was answered, and how the rest ended."""
+    """Yield the table of success rates and its footnotes."""
     from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED
 
     rows = [
         [
-            *(rate.operation, "" if rate.consistency == "UNSPECIFIED" else rate.consistency.lower()),
-            *(rate.answered + rate.unanswered, rate.unanswered, percent_text(rate.share)),
+            rate.operation,
+            "" if rate.consistency == "UNSPECIFIED" else rate.consistency.lower(),
+            rate.answered + rate.unanswered,
+            rate.unanswered,
+            percent_text(rate.share),
             ", ".join(f"{outcome} {count}" for outcome, count in rate.counts.items() if outcome != "OK"),
         ]
         for rate in rates
     ]
-    headers = ["operation", "consistency", "requests", "unanswered", "answered", "other than OK"]
+    headers = ["operation", "consistency", "requests", "unanswered", "answered", "errors"]
     yield Table(headers, rows, title, right="requests unanswered answered")
     used = [outcome for outcome in ANSWERS[1:] if any(outcome in rate.counts for rate in rates)]
     if used:
-        yield f"({', '.join(used)}: answers, too)"
+        yield f"({', '.join(used)}: counted as answered)"
     if any(outcome in rate.counts for rate in rates for outcome in NOT_COUNTED):
-        yield f"({', '.join(NOT_COUNTED)}: not counted, the caller gave up)"
+        yield f"({', '.join(NOT_COUNTED)}: not counted, because the caller cancelled the request)"
 
 
 def _outages_table(found: Availability) -> Table:
-    """Each of them, the oldest first."""
+    """Return a table of all node and shard outages, oldest first."""
     named: list[tuple[str, Outage]] = [
         *((node.name, outage) for node in found.nodes for outage in node.outages),
         *((f"shard {shard.shard}", outage) for shard in found.shards for outage in shard.outages),
     ]
     rows = [
         [
-            *(name, time_text(outage.span.from_ms), "" if outage.ongoing else time_text(outage.span.to_ms)),
-            *(duration_text(outage.span.ms / 1000), "planned" if outage.planned else "failure", outage.why),
+            name,
+            time_text(outage.interval.from_ms),
+            "" if outage.ongoing else time_text(outage.interval.to_ms),
+            duration_text(outage.interval.ms / 1000),
+            "planned" if outage.planned else "failure",
+            outage.reason,
         ]
-        for name, outage in sorted(named, key=lambda one: (one[1].span, one[0]))
+        for name, outage in sorted(named, key=lambda entry: (entry[1].interval, entry[0]))
     ]
-    return Table(["what", "from", "to", "for", "kind", "why"], rows, right="for", wide="to")
+    return Table(["affected", "from", "to", "duration", "kind", "reason"], rows, right="duration", wide="to")
 
 
-def drawn(found: Availability, width: int) -> str:
-    """A line each, and what the signs mean."""
+def _render_timeline(found: Availability, width: int) -> str:
+    """Render the timeline with its axis and legend."""
     label_width = min(max(len(line.label) for line in lines(found, 1)), LABEL_WIDTH_MAX)
     cells_width = max(20, min(width, TIMELINE_WIDTH_MAX) - label_width - 2)
-    every = lines(found, cells_width)
+    all_lines = lines(found, cells_width)
     shown = [
         line
-        for line in every
-        if not line.label.startswith("shard ") or len(found.shards) <= LINES_OF_SHARDS_MAX
+        for line in all_lines
+        if not line.label.startswith("shard ") or len(found.shards) <= SHARD_LINES_MAX
     ]
-    if len(shown) < len(every):
+    if len(shown) < len(all_lines):
         quiet = (Cell.UNKNOWN, Cell.UP)
-        shown = [line for line in every if line in shown or any(cell not in quiet for cell in line.cells)]
+        shown = [line for line in all_lines if line in shown or any(cell not in quiet for cell in line.cells)]
     rows = [
         (
             printable(line.label)[:label_width],
@@ -270,10 +283,10 @@ def drawn(found: Availability, width: int) -> str:
         for line in shown
     ]
     used = sorted({cell for line in shown for cell in line.cells})
-    legend = "   ".join(f"{_painted(cell, 1)} {WORDS[cell]}" for cell in used)
+    legend = "   ".join(f"{_painted(cell, 1)} {LABELS[cell]}" for cell in used)
     rows += [("", axis(found.window, cells_width)), ("", legend)]
     return "\n".join(f"{label.ljust(label_width)}  {text}" for label, text in rows)
 
 
 def _painted(cell: Cell, count: int) -> str:
-    return painted(SIGNS[cell] * count, _COLOURS[cell], sys.stdout)
+    return painted(SYMBOLS[cell] * count, _COLOURS[cell], sys.stdout)

@@ -1,6 +1,6 @@
-"""`kvctl latency`: how long requests take, by operation, consistency and stage.
+"""The `kvctl latency` command, which shows request latency by operation, consistency and stage.
 
-Owns how they look. The figures are `kvctl.traces.latency`'s.
+The statistics are computed in `kvctl.traces.latency`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from kvctl.cli.options import CLUSTER, Answers, Context, app, command
 from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.refresh import INTERVAL_S, EveryOption
 from kvctl.cli.table import Table
-from kvctl.trace_sources import FilesArgument, Kept, opened
+from kvctl.trace_sources import FilesArgument, SampledBy, opened
 
 if TYPE_CHECKING:
     from kvctl.traces.latency import Row, Snapshot
 
 FIGURES = ("average", "min", "max", "p50", "p95", "p99", "p999")
-ABOUT_THE_SAME = 0.9
-"""Of the longest time for which a node has counted."""
+SAME_PERIOD_RATIO = 0.9
+"""The title shows one period if every node has counted for at least this fraction of the longest period."""
 
 
 @command(app, "latency", panel=CLUSTER)
@@ -33,51 +33,55 @@ def latency(
     call: Context,
     files: FilesArgument = None,
     operation: Annotated[
-        str, typer.Option("--operation", metavar="NAME", help="put, get, txn, cluster, ...")
+        str,
+        typer.Option("--operation", metavar="NAME", help="Only this operation: put, get, txn, cluster, ..."),
     ] = "",
     stages: Annotated[
-        bool, typer.Option("--stages/--no-stages", help="Also each stage, not only the whole.")
+        bool, typer.Option("--stages/--no-stages", help="Show each stage as well as the total.")
     ] = True,
-    kept: Annotated[
-        Kept | None, typer.Option("--kept", help="Of files: requests that left spans because of that.")
+    sampled_by: Annotated[
+        SampledBy | None,
+        typer.Option("--sampled-by", help="Only requests traced for this reason. Requires trace files."),
     ] = None,
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Refresh, with the figures of each interval.")
+        bool, typer.Option("--watch", "-w", help="Refresh continuously, showing the latest interval.")
     ] = False,
     every: EveryOption = None,
 ) -> Result | Answers:
-    """Show how long requests take, by operation, consistency and stage: count, average, least, most, percentiles.
+    """Show request latency by operation, consistency and stage.
 
-    From all nodes since their start, or from files of traces.
+    The count, average, minimum, maximum and percentiles cover all requests since each node started, or the
+    requests in the given trace files.
     """
 
-    def wanted(rows: Sequence[Row]) -> list[Row]:
+    def select_rows(rows: Sequence[Row]) -> list[Row]:
         from kvctl.traces.latency import OPERATIONS
 
-        found = [row for row in rows if _is_of(row.operation, operation)]
+        found = [row for row in rows if _matches(row.operation, operation)]
         if not found:
             check_name("operation", operation.lower(), [*OPERATIONS, "cluster"])
         return [row for row in found if stages or row.stage in ("", "client")]
 
     if files and (watch or every):
-        raise usage("--watch is for a live cluster", "without files")
-    if kept and not files:
-        raise usage("--kept is for files of traces: nodes count all requests")
+        raise usage("--watch requires a running cluster", "omit the trace files")
+    if sampled_by and not files:
+        raise usage("--sampled-by requires trace files, because the nodes' histograms count all requests")
 
-    def answer(snapshot: Snapshot, *, refreshes: bool = False) -> Result:
-        rows = wanted(snapshot.rows())
+    def to_result(snapshot: Snapshot, *, refreshes: bool = False) -> Result:
+        rows = select_rows(snapshot.rows())
         return Result(_json(snapshot, rows), _parts(_title(snapshot), rows), refreshes=refreshes)
 
     if files:
-        return _of_files(call, [Path(file) for file in files], kept or "", wanted)
+        return _from_files(call, [Path(file) for file in files], sampled_by or "", select_rows)
     if watch or every:
-        return (answer(snapshot, refreshes=True) for snapshot in _intervals(call, every or INTERVAL_S))
-    return answer(_ask(call))
+        return (to_result(snapshot, refreshes=True) for snapshot in _intervals(call, every or INTERVAL_S))
+    return to_result(_fetch(call))
 
 
-def _is_of(name: str, operation: str) -> bool:
-    """Whether a series is of the operation asked for, or a part of it ("txn/prepare"); by default operators' calls are left
-    out ("cluster.Status").
+def _matches(name: str, operation: str) -> bool:
+    """Return True if the series `name` is `operation` or one of its sub-requests, such as "txn/prepare".
+
+    An empty `operation` matches everything except administrative calls, such as "cluster.Status".
     """
     if not operation:
         return not name.startswith("cluster.")
@@ -86,42 +90,45 @@ def _is_of(name: str, operation: str) -> bool:
     )
 
 
-def _of_files(call: Context, paths: list[Path], kept: str, wanted: Any) -> Result:
+def _from_files(call: Context, paths: list[Path], sampled_by: str, select_rows: Any) -> Result:
     from kvctl.traces.latency import latency_of_traces
 
     with opened(call, paths) as store:
-        rows = wanted(latency_of_traces(store, kept))
-        unsampled = store.count("kept in ('slow', 'failed', 'superseded')")
+        rows = select_rows(latency_of_traces(store, sampled_by))
+        unsampled = store.count("sampled_by in ('slow', 'failed', 'superseded')")
         total = store.count("not background")
     parts = _parts(f"{total:,} requests", rows)
-    if unsampled and not kept:
-        why = "were kept because they were slow, failed or superseded: percentiles lean to them"
-        parts.append(Notice(f"{unsampled:,} of {total:,} {why}; without them: --kept sampled"))
+    if unsampled and not sampled_by:
+        warning = (
+            f"{unsampled:,} of {total:,} requests were traced because they were slow, failed or superseded, "
+            "which skews the percentiles; use --sampled-by sampled to exclude them"
+        )
+        parts.append(Notice(warning))
     return Result(
         {"requests": total, "unsampled": unsampled, "series": [_row_json(row) for row in rows]}, parts
     )
 
 
-def _ask(call: Context) -> Snapshot:
+def _fetch(call: Context) -> Snapshot:
     from kvctl.traces.latency import read_latency
 
     with call.admin() as admin:
         snapshot = read_latency(admin)
     if not snapshot.nodes:
-        why = "; ".join(snapshot.silent.values())
-        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node tells its latency", why)
+        reason = "; ".join(snapshot.silent.values())
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node returned latency statistics", reason)
     return snapshot
 
 
 def _intervals(call: Context, every_s: float) -> Iterator[Snapshot]:
-    """What nodes counted in each interval, without end. While no node answers, nothing was counted."""
+    """Yield the counts of each interval forever. An interval in which no node responds is empty."""
     from kvctl.traces.latency import Snapshot
 
-    earlier = _ask(call)
+    earlier = _fetch(call)
     while True:
         time.sleep(every_s)
         try:
-            now = _ask(call)
+            now = _fetch(call)
         except CliError as failure:
             if failure.is_denial:
                 raise
@@ -132,16 +139,16 @@ def _intervals(call: Context, every_s: float) -> Iterator[Snapshot]:
 
 
 def _title(snapshot: Snapshot) -> str:
-    """Who counted, and for how long: together where that is about the same."""
+    """Return a title that names the nodes and the period that their counts cover."""
     seconds = {name: (node.at_ms - node.since_ms) / 1000 for name, node in sorted(snapshot.nodes.items())}
     longest = max(seconds.values(), default=0.0)
-    if min(seconds.values(), default=0.0) >= ABOUT_THE_SAME * longest:
-        told = f"{', '.join(seconds) or 'nobody'}, the last {duration_text(longest)}"
+    if min(seconds.values(), default=0.0) >= SAME_PERIOD_RATIO * longest:
+        title = f"{', '.join(seconds) or 'no nodes'}, the last {duration_text(longest)}"
     else:
-        told = "since each node's start: " + ", ".join(
-            f"{name} {duration_text(one)}" for name, one in seconds.items()
+        title = "since each node's start: " + ", ".join(
+            f"{name} {duration_text(period_s)}" for name, period_s in seconds.items()
         )
-    return told + (f"; no answer: {', '.join(sorted(snapshot.silent))}" if snapshot.silent else "")
+    return title + (f"; no response from {', '.join(sorted(snapshot.silent))}" if snapshot.silent else "")
 
 
 def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
@@ -151,15 +158,11 @@ def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
         return [title, "no requests"]
     table = [
         [
-            *(
-                row.operation,
-                row.consistency,
-                {"": "whole", "client": "whole, client"}.get(row.stage, f"  {row.stage}"),
-            ),
-            *(
-                f"{row.summary.count:,}",
-                *(duration_words(getattr(row.summary, figure) * 1000) for figure in FIGURES),
-            ),
+            row.operation,
+            row.consistency,
+            {"": "total", "client": "total, client"}.get(row.stage, f"  {row.stage}"),
+            f"{row.summary.count:,}",
+            *(duration_words(getattr(row.summary, figure) * 1000) for figure in FIGURES),
         ]
         for row in rows
     ]
@@ -204,6 +207,6 @@ def _json(snapshot: Snapshot, rows: Sequence[Row]) -> dict[str, Any]:
             }
             for name, node in sorted(snapshot.nodes.items())
         ],
-        "silent": [{"node": name, "error": why} for name, why in sorted(snapshot.silent.items())],
+        "unreachable": [{"node": name, "error": reason} for name, reason in sorted(snapshot.silent.items())],
         "series": [_row_json(row) for row in rows],
     }

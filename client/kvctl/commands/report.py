@@ -1,7 +1,6 @@
-"""`kvctl report`: one HTML page about where the time went, and when the cluster was there.
+"""The `kvctl report` command, which writes an HTML report on a cluster's latency and availability.
 
-Owns which sources are used: files where some are named, the cluster where none is or where it is named, too. What the page is
-made of, and its look, are imported inside the command.
+`kvctl.report` is imported inside the command to keep the start-up of kvctl fast.
 """
 
 from __future__ import annotations
@@ -31,12 +30,10 @@ def report(
     call: Context,
     files: Annotated[
         list[Path] | None,
-        typer.Argument(
-            metavar="[FILE]...", help="Files of traces, or directories with such. Default: ask the cluster."
-        ),
+        typer.Argument(metavar="[FILE]...", help="Trace files or directories. Default: query the cluster."),
     ] = None,
     output: Annotated[
-        str, typer.Option("--output", "-o", metavar="FILE", help="Where the page goes; - is standard output.")
+        str, typer.Option("--output", "-o", metavar="FILE", help="File to write, or - for standard output.")
     ] = "report.html",
     slowest: Annotated[
         int,
@@ -46,18 +43,19 @@ def report(
             min=1,
             max=500,
             metavar="N",
-            help="Draw the slowest N requests, and some of each kind.",
+            help="Show the N slowest requests, plus the slowest few of each kind.",
         ),
     ] = 20,
 ) -> Result:
-    """Make one HTML page: latency, stages over time, the slowest requests, availability, outcomes.
+    """Write an HTML report on latency, stages, slow requests, availability and outcomes.
 
-    It needs no network to be looked at. With files the cluster is asked, too, if --endpoints or --dir name it.
+    The report is a single file that works offline. If you pass trace files, the cluster is queried only if
+    you also pass --endpoints or --dir.
     """
     from kvctl.report.page import page
 
     if output != STDOUT and Path(output).is_dir():
-        raise usage(f"{output} is a directory", "name a file: kvctl report -o report.html")
+        raise usage(f"{output} is a directory", "pass a file name, for example: kvctl report -o report.html")
     found = _collect(call, files or [], slowest)
     content = page(found).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
@@ -69,7 +67,7 @@ def report(
 
 
 def _collect(call: Context, files: list[Path], limit: int) -> Report:
-    """All that can be known; what is missing is told on standard error, and in the page."""
+    """Collect the report's data. Missing sources are noted on standard error and in the report."""
     from kvctl.report.fetch import Live, ask
     from kvctl.report.gather import make
     from kvctl.report.model import Sources
@@ -95,7 +93,8 @@ def _collect(call: Context, files: list[Path], limit: int) -> Report:
                 (sources.denied if failure.is_denial else sources.silent)["the cluster"] = failure.message
         sources.damaged_lines = reading.damaged_lines
         missing = (
-            f"without {node}: {why}" for node, why in sorted((sources.silent | sources.denied).items())
+            f"no data for {node}: {reason}"
+            for node, reason in sorted((sources.silent | sources.denied).items())
         )
         for text in (*notes(reading), *missing):
             note(text)

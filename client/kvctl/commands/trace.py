@@ -1,6 +1,6 @@
-"""`kvctl trace list | show | explain | critical-path | diff | sql`: where the time of requests went.
+"""The `kvctl trace` commands, which show where requests spent their time.
 
-Owns how answers look. What they are is `kvctl.traces`, which is imported inside the commands: DuckDB is slow to import.
+The analysis is in `kvctl.traces`. It is imported inside the commands, because DuckDB is slow to import.
 """
 
 from __future__ import annotations
@@ -15,42 +15,55 @@ from kvctl.cli.errors import usage
 from kvctl.cli.options import CLUSTER, Context, app, command
 from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
-from kvctl.trace_sources import FilesArgument, Kept, filter_of, none_found, opened, split
+from kvctl.trace_sources import FilesArgument, SampledBy, filter_of, none_found, opened, split
 
-WordsArgument = Annotated[
+OptionalTraceArgument = Annotated[
     list[str] | None,
     typer.Argument(
-        metavar="[TRACE_ID] [FILE]...", help="A trace, by the beginning of its id, and where to look for it."
+        metavar="[TRACE_ID] [FILE]...",
+        help="A trace id or its prefix, and trace files or directories to read.",
     ),
 ]
 TraceArgument = Annotated[
     list[str],
     typer.Argument(
-        metavar="TRACE_ID [FILE]...", help="A trace, by the beginning of its id, and where to look for it."
+        metavar="TRACE_ID [FILE]...", help="A trace id or its prefix, and trace files or directories to read."
     ),
 ]
-OperationOption = Annotated[str, typer.Option("--operation", metavar="NAME", help="put, get, txn, ...")]
-KeptOption = Annotated[Kept | None, typer.Option("--kept", help="Those that left spans because of that.")]
+OperationOption = Annotated[
+    str, typer.Option("--operation", metavar="NAME", help="Only this operation: put, get, txn, ...")
+]
+SampledByOption = Annotated[
+    SampledBy | None, typer.Option("--sampled-by", help="Only requests traced for this reason.")
+]
 NodeOption = Annotated[
-    str, typer.Option("--node", metavar="NAME", help="Served by this node.", autocompletion=complete_node)
+    str,
+    typer.Option(
+        "--node", metavar="NAME", help="Only requests served by this node.", autocompletion=complete_node
+    ),
 ]
 MinOption = Annotated[
     float, typer.Option("--min-ms", min=0, metavar="MS", help="Only requests that took at least this long.")
 ]
 SinceOption = Annotated[
-    str, typer.Option("--since", metavar="TIME", help="Begun since: 15m, 2h, or a time in ISO 8601.")
+    str,
+    typer.Option(
+        "--since", metavar="TIME", help="Only requests since this time: an age (15m, 2h) or ISO 8601."
+    ),
 ]
-ErrorsOption = Annotated[bool, typer.Option("--errors", help="Only those that failed.")]
+ErrorsOption = Annotated[bool, typer.Option("--errors", help="Only requests that failed.")]
 WhereOption = Annotated[
     str,
     typer.Option(
-        "--where", metavar="CONDITION", help="shard=3,node=n1 or SQL over the columns of `requests`."
+        "--where",
+        metavar="CONDITION",
+        help="Filter by pairs (shard=3,node=n1) or by SQL over the `requests` table.",
     ),
 ]
 
 
 group = typer.Typer(
-    no_args_is_help=True, help="Where the time of requests went: from live nodes or files of traces."
+    no_args_is_help=True, help="Analyse request traces from running nodes or from trace files."
 )
 app.add_typer(group, name="trace", rich_help_panel=CLUSTER)
 
@@ -63,22 +76,23 @@ def list_(
         int, typer.Option("--limit", "-n", min=1, help="Show at most this many, the slowest first.")
     ] = 20,
     operation: OperationOption = "",
-    kept: KeptOption = None,
+    sampled_by: SampledByOption = None,
     min_ms: MinOption = 0,
     since: SinceOption = "",
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
     background: Annotated[
-        bool, typer.Option("--background", help="Work that nobody asked for: elections, stalls.")
+        bool,
+        typer.Option("--background", help="List background work instead, such as elections and disk stalls."),
     ] = False,
 ) -> Result:
-    """List requests, the slowest first, with what each waited longest for."""
+    """List traced requests, slowest first, with the longest wait of each."""
     from kvctl.traces import tables
 
     chosen = filter_of(
         operation=operation,
-        kept=kept or "",
+        sampled_by=sampled_by or "",
         min_ms=min_ms,
         since=since,
         errors=errors,
@@ -90,7 +104,9 @@ def list_(
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
         remark = (
-            f"{len(found)} of {total:,}; more with --limit" if found else none_found(store, errors=errors)
+            f"showing {len(found)} of {total:,}; use --limit to see more"
+            if found
+            else none_found(store, errors=errors)
         )
     notes = [Notice(remark)] if total > len(found) or not found else []
     table = [tables.requests_table(found)] if found else []
@@ -100,13 +116,13 @@ def list_(
 
 
 @command(group, "show")
-def show(call: Context, words: TraceArgument) -> Result:
-    """Draw a trace: its spans over all nodes, nested, with bars; bright bars are on the critical path."""
+def show(call: Context, arguments: TraceArgument) -> Result:
+    """Draw a trace as a waterfall across all nodes. Bright bars are on the critical path."""
     from kvctl.traces import tables
 
-    ids, paths = split(words)
+    ids, paths = split(arguments)
     if len(ids) != 1:
-        raise usage("exactly one trace id is needed", "kvctl trace list shows those that are known")
+        raise usage("exactly one trace id is required", "run kvctl trace list to see the available traces")
     with opened(call, paths) as store:
         trace = store.trace(ids[0])
         explanations = [store.explain(trace, request) for request in trace.requests()[:1]]
@@ -116,27 +132,28 @@ def show(call: Context, words: TraceArgument) -> Result:
 @command(group, "explain")
 def explain(
     call: Context,
-    words: WordsArgument = None,
+    arguments: OptionalTraceArgument = None,
     slowest: Annotated[
-        int | None, typer.Option("--slowest", min=1, metavar="N", help="The N slowest (default: 3).")
+        int | None,
+        typer.Option("--slowest", min=1, metavar="N", help="Explain the N slowest requests. Default: 3."),
     ] = None,
     operation: OperationOption = "",
-    kept: KeptOption = None,
+    sampled_by: SampledByOption = None,
     since: SinceOption = "",
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
 ) -> Result:
-    """Say in a sentence why a request was slow, or failed: one, by its trace id, or the slowest."""
+    """Explain why a request was slow or failed. Without a trace id, explain the slowest requests."""
     from kvctl.traces import tables
 
-    ids, paths = split(words or ())
+    ids, paths = split(arguments or ())
     if ids and slowest:
         raise usage(
             "a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N"
         )
     chosen = filter_of(
-        operation=operation, kept=kept or "", since=since, errors=errors, node=node, where=where
+        operation=operation, sampled_by=sampled_by or "", since=since, errors=errors, node=node, where=where
     )
     with opened(call, paths, operation=operation, node=node) as store:
         if ids:
@@ -145,33 +162,36 @@ def explain(
             wanted = store.slowest(chosen.where, chosen.parameters, slowest or 3)
         found = [store.explain(trace, request) for trace, request in wanted]
         nothing = [] if found else [Notice(none_found(store, errors=errors))]
-    sentences = [f"{one.trace_id[: tables.ID_SHOWN]}  {one.text}" for one in found]
-    return Result({"explanations": [tables.explanation_json(one) for one in found]}, [*sentences, *nothing])
+    sentences = [f"{item.trace_id[: tables.ID_SHOWN]}  {item.text}" for item in found]
+    return Result({"explanations": [tables.explanation_json(item) for item in found]}, [*sentences, *nothing])
 
 
 @command(group, "critical-path")
 def critical_path(
     call: Context,
-    words: WordsArgument = None,
+    arguments: OptionalTraceArgument = None,
     operation: OperationOption = "",
-    kept: KeptOption = None,
+    sampled_by: SampledByOption = None,
     min_ms: MinOption = 0,
     since: SinceOption = "",
     node: NodeOption = "",
     where: WhereOption = "",
 ) -> Result:
-    """Show what a request waited for, step by step; without a trace id: what all requests waited for, by stage and node."""
+    """Show what a request waited for, step by step.
+
+    Without a trace id, show what all matching requests waited for, by stage and node.
+    """
     from kvctl.traces import tables
     from kvctl.traces.critical_path import critical_path as path_of
 
-    ids, paths = split(words or ())
+    ids, paths = split(arguments or ())
     if len(ids) > 1:
         raise usage(
-            "at most one trace id",
-            "kvctl trace critical-path TRACE_ID [FILE]..., or without an id: of all requests",
+            "at most one trace id is allowed",
+            "use kvctl trace critical-path TRACE_ID [FILE]..., or omit the id to aggregate all requests",
         )
     chosen = filter_of(
-        operation=operation, kept=kept or "", min_ms=min_ms, since=since, node=node, where=where
+        operation=operation, sampled_by=sampled_by or "", min_ms=min_ms, since=since, node=node, where=where
     )
     with opened(call, paths, operation=operation, node=node) as store:
         if not ids:
@@ -181,7 +201,9 @@ def critical_path(
             )
         trace = store.trace(ids[0])
     if not (requests := trace.requests()):
-        raise usage(f"trace {trace.trace_id} has no request of the store", "kvctl trace show draws it")
+        raise usage(
+            f"trace {trace.trace_id} contains no kvnode request", "use kvctl trace show to see its spans"
+        )
     steps = path_of(requests[0])
     return Result(tables.path_json(trace, requests[0], steps), [tables.path_table(trace, requests[0], steps)])
 
@@ -190,39 +212,44 @@ def critical_path(
 def diff(
     call: Context,
     files: Annotated[
-        list[str] | None, typer.Argument(metavar="[A B]", help="Two files or directories of traces.")
+        list[str] | None,
+        typer.Argument(metavar="[A B]", help="The two trace files or directories to compare."),
     ] = None,
     a: Annotated[
-        str, typer.Option("--a", metavar="CONDITION", help="The first set, of all: node=n1, or SQL.")
+        str,
+        typer.Option("--a", metavar="CONDITION", help="Filter for the first set: pairs (node=n1) or SQL."),
     ] = "",
-    b: Annotated[str, typer.Option("--b", metavar="CONDITION", help="The second set, of all.")] = "",
+    b: Annotated[str, typer.Option("--b", metavar="CONDITION", help="Filter for the second set.")] = "",
     operation: OperationOption = "",
-    kept: KeptOption = None,
+    sampled_by: SampledByOption = None,
 ) -> Result:
-    """Compare two sets of requests, stage by stage: before and after, or with --a and --b, leader and leader.
+    """Compare the latency of two sets of requests, stage by stage.
 
-    What chance may have made is said to be noise.
+    Pass two trace files, or select two sets from the same traces with --a and --b. Differences that are not
+    statistically significant are reported as noise.
     """
     from kvctl.traces import tables
     from kvctl.traces.diff import compare
 
     paths = _paths(files)
     if bool(a) != bool(b):
-        raise usage("--a and --b belong together", "for example kvctl trace diff --a node=n1 --b node=n2")
+        raise usage(
+            "--a and --b must be used together", "for example kvctl trace diff --a node=n1 --b node=n2"
+        )
     if not a and len(paths) != 2:
         raise usage(
-            "two sets are needed",
+            "two sets of requests are required",
             "kvctl trace diff BEFORE AFTER, or kvctl trace diff [FILE...] --a node=n1 --b node=n2",
         )
     samples = []
     for group in [paths] if a else [paths[:1], paths[1:]]:
         with opened(call, group, operation=operation) as store:
             for condition in (a, b) if a else ("",):
-                chosen = filter_of(operation=operation, kept=kept or "", where=condition)
+                chosen = filter_of(operation=operation, sampled_by=sampled_by or "", where=condition)
                 samples.append(store.samples(chosen.where, chosen.parameters))
     found = compare(samples[0], samples[1])
     parts = tables.difference_parts(found) or [Notice("the two sets have no kind of request in common")]
-    return Result({"differences": [tables.difference_json(one) for one in found]}, parts)
+    return Result({"differences": [tables.difference_json(item) for item in found]}, parts)
 
 
 @command(group, "sql")
@@ -231,14 +258,14 @@ def sql(
     query: Annotated[str, typer.Argument(metavar="QUERY", help="SQL over spans, requests, steps and waits.")],
     files: FilesArgument = None,
 ) -> Result:
-    """Ask your own questions, in SQL (DuckDB): `describe requests` shows a table's columns."""
+    """Query traces with DuckDB SQL. `describe requests` lists the columns of that table."""
     from kvctl.traces.tables import plain_value
 
     with opened(call, _paths(files)) as store:
         rows = store.query(query)
     cells = [["" if value is None else value for value in row.values()] for row in rows]
-    plain = [{name: plain_value(value) for name, value in row.items()} for row in rows]
-    return Result(plain, [Table(list(rows[0]), cells)] if rows else [])
+    json_rows = [{name: plain_value(value) for name, value in row.items()} for row in rows]
+    return Result(json_rows, [Table(list(rows[0]), cells)] if rows else [])
 
 
 def _paths(files: list[str] | None) -> list[Path]:

@@ -1,5 +1,5 @@
-"""One HTML page about a cluster: where the time went, and when it was there.
+"""Builds the self-contained HTML report on a cluster's latency and availability.
 
-`model` says what the page is made of, `gather` fills it from nodes' answers and traces, `findings` says what stands out; then
-text: `markup`, `scales` and `charts` are the means, a module a section, `page` puts them together. `command` is `kvctl report`.
+`fetch` queries the cluster, and `gather` turns the responses and traces into the data classes of `model`.
+Each section has a module that renders it with `markup`, `scales` and `charts`. `page` assembles the sections.
 """

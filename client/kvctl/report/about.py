@@ -1,7 +1,4 @@
-"""Section: where all of it comes from, and what is missing.
-
-Owns its look.
-"""
+"""Renders the report's "About" section, which lists the data sources and what is missing."""
 
 from __future__ import annotations
 
@@ -16,7 +13,6 @@ FILES_NAMED_MAX = 20
 
 
 def about_section(report: Report) -> Markup:
-    """A list of facts."""
     facts = [(tag("dt", name), tag("dd", value)) for name, value in _facts(report)]
     return section(
         "about",
@@ -28,17 +24,17 @@ def about_section(report: Report) -> Markup:
 
 def _facts(report: Report) -> Iterator[tuple[str, str]]:
     sources = report.sources
-    yield "made", at(sources.made_at_ms)
+    yield "generated", at(sources.made_at_ms)
     if sources.asked:
         answered = [member.name for member in report.members if member.name not in sources.silent]
-        yield "asked", f"{', '.join(answered) or 'nobody'} at {', '.join(sources.asked)}"
+        yield "queried", f"{', '.join(answered) or 'no nodes'} at {', '.join(sources.asked)}"
     else:
         yield (
-            "asked",
-            "no cluster: files of traces only, so without availability, outcomes and the counts of all requests",
+            "queried",
+            "no cluster; trace files do not include availability or the counts of all requests",
         )
-    for node, why in sorted((sources.silent | sources.denied).items()):
-        yield f"missing: {node}", why
+    for node, reason in sorted((sources.silent | sources.denied).items()):
+        yield f"missing: {node}", reason
     if sources.files:
         more = (
             f" and {len(sources.files) - FILES_NAMED_MAX} more"
@@ -48,5 +44,5 @@ def _facts(report: Report) -> Iterator[tuple[str, str]]:
         yield "files", ", ".join(sources.files[:FILES_NAMED_MAX]) + more
     yield "traces", f"{plural(sources.spans, 'span')} of {plural(sources.requests, 'request')}"
     if sources.damaged_lines:
-        yield "damaged", f"{plural(sources.damaged_lines, 'line')} skipped"
-    yield "this file", "needs no network and asks for nothing; it can be mailed, kept and printed"
+        yield "corrupt", f"{plural(sources.damaged_lines, 'line')} skipped"
+    yield "this file", "is self-contained and makes no network requests"

@@ -1,7 +1,4 @@
-"""Section: when nodes and shards were there.
-
-Owns its look. Figures and their definitions are `kvctl.availability`'s.
-"""
+"""Renders the report's "Availability" section from the results of `kvctl.availability`."""
 
 from __future__ import annotations
 
@@ -17,48 +14,49 @@ from kvctl.report.tables import table
 from kvctl.traces.format import duration_words
 
 LISTED_MAX = 100
-"""Of outages and of elections, the latest."""
+"""Only this many of the latest outages and elections are listed."""
 LEGEND = (
     ("up", "up"),
     ("failed", "down: failed"),
-    ("planned", "down by plan, or handed over"),
+    ("planned", "down: planned"),
     ("recovering", "recovering"),
-    ("ground", "not known"),
+    ("ground", "unknown"),
 )
 
 
 def availability_section(report: Report) -> Markup:
-    """Lines of time with their figures, then the lists."""
+    """Render the timelines with their figures, followed by the lists of outages and elections."""
     found = report.availability
     if found is None:
         return section(
-            "availability", "Availability", "", missing(_why(report)), _happenings(report.happenings)
+            "availability", "Availability", "", missing(_missing_reason(report)), _events(report.happenings)
         )
     lead = (
-        f"From the durable records of {plural(len(found.observers), 'node')}. A failure is an outage that nobody planned; a "
-        "shard is available while it has a leader that can serve, the system while all shards are."
+        f"Based on the durable records of {plural(len(found.observers), 'node')}. A failure is an unplanned "
+        "outage. A shard is available while it has a leader that can serve, and the system is available "
+        "while all shards are."
     )
     return section(
         "availability",
         "Availability",
         lead,
-        _lines(found),
+        _timelines(found),
         _outages(found),
         _elections(found),
-        _doubts(found),
+        _caveats(found),
     )
 
 
-def _why(report: Report) -> str:
+def _missing_reason(report: Report) -> str:
     if report.sources.asked:
-        return "No node told its record of failures and elections, so that nothing is known of availability."
+        return "Availability is unknown, because no node returned its record of failures and elections."
     return (
-        "Left out: files of traces do not tell when nodes were up. Nodes keep that record; kvctl report without files, or with "
-        "--endpoints, asks them for it."
+        "Trace files do not record when nodes were up. To include availability, run kvctl report without "
+        "files or with --endpoints."
     )
 
 
-def _lines(found: Availability) -> Markup:
+def _timelines(found: Availability) -> Markup:
     names = [node.name for node in found.nodes]
     headers = ["", "timeline", "uptime", "failures", "MTTF", "MTTR", "longest"]
     window = found.window
@@ -75,15 +73,15 @@ def _lines(found: Availability) -> Markup:
         (
             "Shards",
             [
-                [str(one.shard), timeline.shard_line(one, window, names), *_figures(one.figures)]
-                for one in found.shards
+                [str(shard.shard), timeline.shard_line(shard, window, names), *_figures(shard.figures)]
+                for shard in found.shards
             ],
         ),
     ]
     rows = [row for title, lines in groups for row in ([tag("b", title), marks, *[""] * 5], *lines)]
     legend = [
-        tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), words)
-        for class_, words in LEGEND
+        tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), text)
+        for class_, text in LEGEND
     ]
     election = tag(
         "svg",
@@ -92,13 +90,13 @@ def _lines(found: Availability) -> Markup:
     )
     return tag(
         "figure",
-        tag("ul", *legend, tag("li", election, "an election"), class_="legend"),
+        tag("ul", *legend, tag("li", election, "election"), class_="legend"),
         table(headers, rows, caption="Availability over time", numeric="|".join(headers[2:]), class_="lines"),
     )
 
 
 def _figures(figures: Figures) -> list[str]:
-    longest = NONE if figures.longest is None else span_text(figures.longest.span.ms)
+    longest = NONE if figures.longest is None else span_text(figures.longest.interval.ms)
     mttf = span_text(figures.mttf_ms) if figures.mttf_ms is not None else f"> {span_text(figures.up_ms)}"
     return [
         share_text(figures.uptime_share),
@@ -110,85 +108,94 @@ def _figures(figures: Figures) -> list[str]:
 
 
 def _outages(found: Availability) -> Markup:
-    """Every outage of nodes, and of shards; the latest."""
+    """Render the list of the latest node and shard outages."""
     named = [(outage, node.name) for node in found.nodes for outage in node.outages]
     named += [(outage, f"shard {shard.shard}") for shard in found.shards for outage in shard.outages]
-    named.sort(key=lambda one: (one[0].span, one[1]))
+    named.sort(key=lambda entry: (entry[0].interval, entry[1]))
     rows = [
         [
-            at(one.span.from_ms),
-            what,
-            _length(one),
-            "by plan" if one.planned else tag("strong", "failure", class_="bad"),
-            one.why,
+            at(outage.interval.from_ms),
+            name,
+            _length(outage),
+            "planned" if outage.planned else tag("strong", "failure", class_="bad"),
+            outage.reason,
         ]
-        for one, what in named[-LISTED_MAX:]
+        for outage, name in named[-LISTED_MAX:]
     ]
-    headers = ["since", "what", "for", "kind", "why"]
-    return _list("Outages", len(named), table(headers, rows, caption="Outages", numeric="for"))
+    headers = ["start", "affected", "duration", "kind", "reason"]
+    return _list("Outages", len(named), table(headers, rows, caption="Outages", numeric="duration"))
 
 
 def _length(outage: Outage) -> str:
-    before = "began before, " if outage.began_before else ""
-    after = ", not over" if outage.ongoing else ""
-    return f"{before}{span_text(outage.span.ms)}{after}"
+    before = "began earlier, " if outage.began_before else ""
+    after = ", ongoing" if outage.ongoing else ""
+    return f"{before}{span_text(outage.interval.ms)}{after}"
 
 
 def _elections(found: Availability) -> Markup:
     elections = sorted(
-        (one for shard in found.shards for one in shard.elections), key=lambda one: (one.at_ms, one.shard)
+        (election for shard in found.shards for election in shard.elections),
+        key=lambda election: (election.at_ms, election.shard),
     )
-    headers = ["at", "shard", "term", "leader", "before", "without a leader", "why"]
+    headers = ["time", "shard", "term", "leader", "previous", "leaderless", "cause"]
     table_ = table(
         headers,
         _election_rows(elections[-LISTED_MAX:]),
         caption="Elections",
-        numeric="shard|term|without a leader",
+        numeric="shard|term|leaderless",
     )
     return _list("Elections", len(elections), table_)
 
 
 def _election_rows(elections: Iterable[Election]) -> Iterator[list[str]]:
-    for one in elections:
-        why = timeline.CAUSES.get(one.cause, one.cause.lower())
-        gap = span_text(one.leaderless_ms)
-        yield [at(one.at_ms), str(one.shard), str(one.term), one.leader, one.previous or NONE, gap, why]
+    for election in elections:
+        reason = timeline.CAUSES.get(election.cause, election.cause.lower())
+        gap = span_text(election.leaderless_ms)
+        yield [
+            at(election.at_ms),
+            str(election.shard),
+            str(election.term),
+            election.leader,
+            election.previous or NONE,
+            gap,
+            reason,
+        ]
 
 
-def _list(title: str, number: int, made: Markup) -> Markup:
+def _list(title: str, number: int, content: Markup) -> Markup:
     if not number:
         return NOTHING
     latest = f", the latest {LISTED_MAX}" if number > LISTED_MAX else ""
     return tag(
-        "details", tag("summary", title, tag("small", f" {count(number)}{latest}")), made, class_="list"
+        "details", tag("summary", title, tag("small", f" {count(number)}{latest}")), content, class_="list"
     )
 
 
-def _doubts(found: Availability) -> Markup:
-    """How far the lines can be trusted."""
-    words = [f"The observers' clocks are at most {span_text(found.clock_spread_ms)} apart."]
-    for node, why in sorted(found.missing.items()):
-        words.append(f"Without the record of {node}: {why}.")
-    words.append(
-        "MTTF is up time per failure, MTTR failed time per failure; > stands before what is only known to be longer."
+def _caveats(found: Availability) -> Markup:
+    """Render the footnote on clock skew, missing records and the meaning of the figures."""
+    text = [f"The observers' clocks are at most {span_text(found.clock_spread_ms)} apart."]
+    for node, reason in sorted(found.missing.items()):
+        text.append(f"The record of {node} is missing: {reason}.")
+    text.append(
+        "MTTF is the uptime per failure, and MTTR is the failed time per failure. A > marks a lower bound."
     )
-    return tag("p", join(words, " "), class_="remark")
+    return tag("p", join(text, " "), class_="remark")
 
 
-def _happenings(found: Iterable[Event]) -> Markup:
+def _events(found: Iterable[Event]) -> Markup:
     rows = [
         [
-            at(one.at_ms),
-            one.name.replace(".", " ").replace("_", " "),
-            one.node,
-            "" if one.shard is None else str(one.shard),
-            duration_words(one.duration_ns),
-            one.cause,
+            at(event.at_ms),
+            event.name.replace(".", " ").replace("_", " "),
+            event.node,
+            "" if event.shard is None else str(event.shard),
+            duration_words(event.duration_ns),
+            event.cause,
         ]
-        for one in found
+        for event in found
     ]
     if not rows:
         return NOTHING
-    headers = ["at", "what", "node", "shard", "took", "why"]
-    made = table(headers, rows, caption="What the traces tell", numeric="shard|took")
-    return tag("div", tag("h3", "What the traces tell of"), made)
+    headers = ["time", "event", "node", "shard", "duration", "cause"]
+    title = "Events in the traces"
+    return tag("div", tag("h3", title), table(headers, rows, caption=title, numeric="shard|duration"))

@@ -1,7 +1,7 @@
-"""Pictures with two axes, and small ones for tables: data in, SVG out.
+"""Renders the report's charts as SVG.
 
-Owns their geometry. Every chart is as wide as there is room: places along it are percentages, and paths lie in an SVG of their
-own that is stretched, so that text keeps its size. Colours are classes (`kvctl.report.palette`). Pure.
+Charts fill the available width. Horizontal positions are percentages, and paths are drawn in a nested SVG
+that is stretched, so that text keeps its size. Colours are CSS classes from `kvctl.report.palette`.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step
 from kvctl.traces.format import duration_words
 
 PERCENTILES = (0, 50, 90, 99, 99.9, 99.99, 99.999, 99.9999)
-"""What the axis of percentiles names."""
-WIDE = 1000
-"""Units of a stretched picture's width."""
+"""The percentiles that are labelled on the axis."""
+VIEWBOX_WIDTH = 1000
+"""The width of a stretched SVG in its own coordinates."""
 HEIGHT = 240
-STRIP = 34
+STRIP_HEIGHT = 34
 LETTER_SHARE = 0.02
-"""Of the width of a plot in a narrow window, 400 pixels: about a letter of an axis."""
+"""The approximate width of one axis letter, as a fraction of a narrow plot of 400 pixels."""
 RIDGE_BINS = 56
 RIDGE_HEIGHT = 26
 POINTS_MAX = 160
 LAYERS_MAX = 9
-"""Stages with a layer of their own; what is left shares one."""
+"""The maximum number of stages with their own layer. The remaining stages share one layer."""
 Tick = tuple[float, str]
-"""Where on the axis, as a share, and what it says."""
+"""An axis tick: its position from 0 to 1, and its label."""
 
 
 def frame(
@@ -44,18 +44,25 @@ def frame(
     note: str,
     above: Markup = NOTHING,
 ) -> Markup:
-    """A chart: its axes around `plot`, which is HEIGHT pixels high. `label`: in words, for those who cannot see; `note`: what
-    its axes are; `above`: what goes between that and the plot.
+    """Render a chart with axes and grid lines around `plot`.
+
+    Args:
+        plot: The SVG elements to draw, `HEIGHT` pixels high.
+        x: The ticks of the horizontal axis.
+        y: The ticks of the vertical axis.
+        label: A description for screen readers.
+        note: A caption that explains the axes.
+        above: Content to put between the caption and the plot.
     """
-    down = [(HEIGHT * (1 - share), words) for share, words in y]
-    lines = (tag("line", class_="grid", x1="0", x2="100%", y1=at, y2=at) for at, _ in down)
+    labels = [(HEIGHT * (1 - share), text) for share, text in y]
+    lines = (tag("line", class_="grid", x1="0", x2="100%", y1=at, y2=at) for at, _ in labels)
     return tag(
         "div",
         tag("div", note, class_="unit"),
         above,
         tag(
             "svg",
-            *(tag("text", words, x="100%", y=at + 4) for at, words in down),
+            *(tag("text", text, x="100%", y=at + 4) for at, text in labels),
             class_="y",
             height=HEIGHT,
             aria_hidden="true",
@@ -67,68 +74,70 @@ def frame(
 
 
 def axis(marks: Sequence[Tick]) -> Markup:
-    """A horizontal axis: a svg of its own below a plot. Where there is little room every other mark is left out."""
+    """Render a horizontal axis. The style sheet hides every other label in narrow windows."""
     return tag("svg", *_marks(marks), class_="x", height=20, aria_hidden="true")
 
 
 def _marks(marks: Sequence[Tick]) -> Iterator[Markup]:
-    for place, (share, words) in enumerate(marks):
-        edge = max(
-            0.03, LETTER_SHARE * len(words) / 2
-        )  # Centred nearer to it, they would stand beyond a narrow window.
+    for position, (share, text) in enumerate(marks):
+        # A label centred closer to the edge than this would overflow a narrow window.
+        edge = max(0.03, LETTER_SHARE * len(text) / 2)
         end = "start" if share < edge else "end" if share > 1 - edge else "middle"
-        odd = "odd" if place % 2 and len(marks) > 3 else None
-        yield tag("text", words, x=percent(share), y="14", text_anchor=end, class_=odd)
+        odd = "odd" if position % 2 and len(marks) > 3 else None
+        yield tag("text", text, x=percent(share), y="14", text_anchor=end, class_=odd)
 
 
 def stretched(*paths: str, height: int = HEIGHT) -> Markup:
-    """Paths in a coordinate system of WIDE by `height` units, over all of a plot."""
-    view = f"0 0 {WIDE} {height}"
+    """Wrap paths in an SVG of `VIEWBOX_WIDTH` by `height` units that stretches to the width of the plot."""
+    view = f"0 0 {VIEWBOX_WIDTH} {height}"
     return tag("svg", *paths, viewBox=view, preserveAspectRatio="none", width="100%", height=height)
 
 
-# ---- percentiles ---------------------------------------------------------------------------------------------------------
+# ---- Percentiles ----
 
 
 def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
-    """A line a kind: what share of requests took at most how long. Parts of requests have none."""
+    """Render latency by percentile, with one line for each kind of request except sub-requests."""
     known = {
         kind: histogram for kind, histogram in distributions.items() if histogram.count and not kind.is_part
     }
     if not known:
         return tag("p", "No requests.", class_="none")
-    down = log_around(
+    y_scale = log_around(
         max(min(histogram.percentile(1) for histogram in known.values()), 10),
-        max(one.max_us for one in known.values()),
+        max(histogram.max_us for histogram in known.values()),
     )
-    across = Nines(max(2.0, *(math.log10(one.count) for one in known.values())))
+    x_scale = Nines(max(2.0, *(math.log10(histogram.count) for histogram in known.values())))
     lines = [
         tag(
             "path",
-            d=percentile_path(histogram, across, down, HEIGHT),
+            d=percentile_path(histogram, x_scale, y_scale, HEIGHT),
             class_=line_class(kind),
             stroke_dasharray=palette.DASHES.get(kind.consistency),
             data_series=kind.words,
         )
         for kind, histogram in known.items()
     ]
-    named = [share for share in PERCENTILES if share == 0 or -math.log10(1 - share / 100) <= across.nines]
+    named = [share for share in PERCENTILES if share == 0 or -math.log10(1 - share / 100) <= x_scale.nines]
     return frame(
-        [stretched(*lines), *_percentile_hits(known, across)],
-        [(across.share(one), f"{one:g} %") for one in named],
-        [(down.share(us), tick_duration(us * 1000)) for us in down.ticks()],
-        label=f"Latency by percentile of {plural(len(known), 'kind')} of requests; the table below has the numbers",
-        note="time, by share of requests that took no longer",
+        [stretched(*lines), *_percentile_hits(known, x_scale)],
+        [(x_scale.share(percentile), f"{percentile:g} %") for percentile in named],
+        [(y_scale.share(us), tick_duration(us * 1000)) for us in y_scale.ticks()],
+        label=(
+            f"Latency by percentile for {plural(len(known), 'kind')} of requests; "
+            "the table below has the numbers"
+        ),
+        note="latency by percentile",
     )
 
 
 def line_class(kind: Kind) -> str:
-    """The classes of its line: the client's view is thinner."""
+    """Return the CSS classes for a kind's line. Client-side measurements get a thinner line."""
     return f"line {palette.operation_class(kind.operation)}{' thin' if kind.by_client else ''}"
 
 
-def percentile_path(histogram: Histogram, across: Nines, down: Log, height: int) -> str:
-    """The line of one distribution, as a path: up to its longest request, which is as rare as it can tell."""
+def percentile_path(histogram: Histogram, x_scale: Nines, y_scale: Log, height: int) -> str:
+    """Return the SVG path of a distribution, ending at the highest percentile that its count resolves."""
     points = [(0.0, float(histogram.min_us))]
     seen = 0
     for bucket in sorted(histogram.counts):
@@ -139,31 +148,33 @@ def percentile_path(histogram: Histogram, across: Nines, down: Log, height: int)
             (100 * (1 - longer / histogram.count), min(max(middle, histogram.min_us), histogram.max_us))
         )
     points.append((points[-1][0], float(histogram.max_us)))
-    places = [(WIDE * across.share(share), height * (1 - down.share(us))) for share, us in points]
-    return "M" + "L".join(f"{number(x)} {number(y)}" for x, y in _thinned(places))
-
-
-def _thinned(places: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
-    """Without points that are nearer to the one before than a pixel; the last stays."""
-    last: tuple[float, float] | None = None
-    least = WIDE / POINTS_MAX / 3
-    for place in places[:-1]:
-        if last is None or abs(place[0] - last[0]) >= least or abs(place[1] - last[1]) >= 1:
-            yield place
-            last = place
-    yield from places[-1:]
-
-
-def _percentile_hits(known: Mapping[Kind, Histogram], across: Nines) -> Iterator[Markup]:
-    """Bands over the plot; each tells the percentile in its middle."""
-    told = [
-        one
-        for one in (50, 75, 90, 95, 99, 99.9, 99.99, 99.999, 99.9999)
-        if across.share(one) < 1 or one == 50
+    positions = [
+        (VIEWBOX_WIDTH * x_scale.share(share), height * (1 - y_scale.share(us))) for share, us in points
     ]
-    places = [across.share(one) for one in told]
-    ends = [0.0, *((one + other) / 2 for one, other in itertools.pairwise(places)), 1.0]
-    for percentile, begin, end in zip(told, ends[:-1], ends[1:], strict=True):
+    return "M" + "L".join(f"{number(x)} {number(y)}" for x, y in _thinned(positions))
+
+
+def _thinned(positions: Sequence[tuple[float, float]]) -> Iterator[tuple[float, float]]:
+    """Drop points that are too close to the previous point to be visible. The last point is always kept."""
+    last: tuple[float, float] | None = None
+    least = VIEWBOX_WIDTH / POINTS_MAX / 3
+    for position in positions[:-1]:
+        if last is None or abs(position[0] - last[0]) >= least or abs(position[1] - last[1]) >= 1:
+            yield position
+            last = position
+    yield from positions[-1:]
+
+
+def _percentile_hits(known: Mapping[Kind, Histogram], x_scale: Nines) -> Iterator[Markup]:
+    """Yield invisible bands across the plot, each with a tooltip for one percentile."""
+    percentiles = [
+        percentile
+        for percentile in (50, 75, 90, 95, 99, 99.9, 99.99, 99.999, 99.9999)
+        if x_scale.share(percentile) < 1 or percentile == 50
+    ]
+    positions = [x_scale.share(percentile) for percentile in percentiles]
+    ends = [0.0, *((left + right) / 2 for left, right in itertools.pairwise(positions)), 1.0]
+    for percentile, begin, end in zip(percentiles, ends[:-1], ends[1:], strict=True):
         lines = [
             (
                 palette.operation_class(kind.operation),
@@ -176,8 +187,8 @@ def _percentile_hits(known: Mapping[Kind, Histogram], across: Nines) -> Iterator
         yield _hit(begin, end, tip(f"p{percentile:g}", lines))
 
 
-def _hit(begin: float, end: float, words: str, height: int = HEIGHT) -> Markup:
-    """Where the pointer finds something told."""
+def _hit(begin: float, end: float, text: str, height: int = HEIGHT) -> Markup:
+    """Return an invisible rectangle that shows a tooltip on hover."""
     return tag(
         "rect",
         class_="hit",
@@ -185,40 +196,42 @@ def _hit(begin: float, end: float, words: str, height: int = HEIGHT) -> Markup:
         width=percent(end - begin),
         y="0",
         height=height,
-        data_tip=words,
+        data_tip=text,
     )
 
 
 def ridge_axis(distributions: Iterable[Histogram]) -> Log:
-    """The axis that distributions share, microseconds."""
-    known = [one for one in distributions if one.count]
+    """Return a logarithmic axis, in microseconds, that fits all the distributions."""
+    known = [histogram for histogram in distributions if histogram.count]
     if not known:
         return Log(1000, 10_000)
     return log_around(
-        max(min(one.percentile(1) for one in known), 10), max(one.percentile(99.9) for one in known)
+        max(min(histogram.percentile(1) for histogram in known), 10),
+        max(histogram.percentile(99.9) for histogram in known),
     )
 
 
-def ridge(histogram: Histogram, across: Log, name: str, class_: str) -> Markup:
-    """The shape of one distribution over a shared axis, with marks at its median and its p99. Empty of nothing."""
+def ridge(histogram: Histogram, x_scale: Log, name: str, class_: str) -> Markup:
+    """Render a small histogram with markers at the median and p99. An empty histogram renders nothing."""
     bins = [0] * RIDGE_BINS
-    for bucket, held in histogram.counts.items():
+    for bucket, samples in histogram.counts.items():
         middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
-        bins[min(int(across.share(middle) * RIDGE_BINS), RIDGE_BINS - 1)] += held
+        bins[min(int(x_scale.share(middle) * RIDGE_BINS), RIDGE_BINS - 1)] += samples
     most = max(bins)
     if not most:
         return Markup("")
-    wide = WIDE / RIDGE_BINS
+    bin_width = VIEWBOX_WIDTH / RIDGE_BINS
     steps = "".join(
-        f"M{number(place * wide)} {RIDGE_HEIGHT}v{number(-max(RIDGE_HEIGHT * held / most, 1))}h{number(wide)}V{RIDGE_HEIGHT}z"
-        for place, held in enumerate(bins)
-        if held
+        f"M{number(position * bin_width)} {RIDGE_HEIGHT}v{number(-max(RIDGE_HEIGHT * samples / most, 1))}"
+        f"h{number(bin_width)}V{RIDGE_HEIGHT}z"
+        for position, samples in enumerate(bins)
+        if samples
     )
     marks = [
-        tag("line", class_=f"mark {words}", x1=percent(at), x2=percent(at), y1="0", y2=RIDGE_HEIGHT)
-        for words, at in (
-            ("p50", across.share(histogram.percentile(50))),
-            ("p99", across.share(histogram.percentile(99))),
+        tag("line", class_=f"mark {text}", x1=percent(at), x2=percent(at), y1="0", y2=RIDGE_HEIGHT)
+        for text, at in (
+            ("p50", x_scale.share(histogram.percentile(50))),
+            ("p99", x_scale.share(histogram.percentile(99))),
         )
     ]
     shape = stretched(tag("path", d=steps, class_=f"area {class_}"), height=RIDGE_HEIGHT)
@@ -233,11 +246,11 @@ def ridge(histogram: Histogram, across: Log, name: str, class_: str) -> Markup:
     )
 
 
-# ---- stages over time ----------------------------------------------------------------------------------------------------
+# ---- Stages over time ----
 
 
 def layers(over_time: OverTime) -> list[str]:
-    """The stages that get a layer: those that most time went to, in the order in which they lie; "" is the rest."""
+    """Return the stages with the most time, in stacking order. A final "" stands for all other stages."""
     sums: dict[str, float] = {}
     for interval in over_time.intervals:
         for stage, mean_ns in interval.means_ns.items():
@@ -254,12 +267,12 @@ def _layer_ns(means_ns: Mapping[str, float], stage: str, shown: Sequence[str]) -
 
 
 def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Markup:
-    """Mean time by stage, interval by interval, layer upon layer. An interval without requests is empty, not zero."""
+    """Render the mean time per stage as stacked bars over time. Intervals without requests stay blank."""
     if not over_time.intervals:
         return tag("p", "No requests.", class_="none")
     shown = layers(over_time)
     steps = ticks(max(sum(interval.means_ns.values()) for interval in over_time.intervals) / 1e6)
-    down = Linear(0, steps[-1] * 1e6)
+    y_scale = Linear(0, steps[-1] * 1e6)
     whole_ms = over_time.to_ms - over_time.from_ms
     paths: dict[str, list[str]] = {stage: [] for stage in shown}
     hits: list[Markup] = []
@@ -272,10 +285,11 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
             ns = _layer_ns(interval.means_ns, stage, shown)
             if ns <= 0:
                 continue
-            paths[stage].append(_block(begin, end, down.share(below), down.share(below + ns), HEIGHT))
+            paths[stage].append(_block(begin, end, y_scale.share(below), y_scale.share(below + ns), HEIGHT))
             below += ns
             lines.append((palette.stage_class(stage), stage or "other stages", duration_words(ns)))
-        title = f"{clock(interval.start_ms)} · {plural(interval.requests, 'request')} · mean {duration_words(below)}"
+        requests = plural(interval.requests, "request")
+        title = f"{clock(interval.start_ms)} · {requests} · mean {duration_words(below)}"
         hits.append(_hit(begin, end, tip(title, reversed(lines))))
     areas = (
         tag("path", d="".join(d), class_=f"area {palette.stage_class(stage)}")
@@ -285,59 +299,65 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
     return frame(
         [stretched(*areas), *hits],
         time_marks(over_time.from_ms, over_time.to_ms),
-        [(down.share(ms * 1e6), tick_duration(ms * 1e6)) for ms in steps],
+        [(y_scale.share(ms * 1e6), tick_duration(ms * 1e6)) for ms in steps],
         label=f"Mean time of {name} by stage, in intervals of {tick_duration(over_time.step_ms * 1e6)}",
-        note=f"mean time a request, each {tick_duration(over_time.step_ms * 1e6)}",
+        note=f"mean time per request, in intervals of {tick_duration(over_time.step_ms * 1e6)}",
         above=above,
     )
 
 
 def _block(begin: float, end: float, low: float, high: float, height: int) -> str:
-    """A rectangle as a part of a path."""
-    left = begin * WIDE
-    right = end * WIDE
+    """Return the SVG path commands for a rectangle."""
+    left = begin * VIEWBOX_WIDTH
+    right = end * VIEWBOX_WIDTH
     top = height * (1 - high)
     bottom = height * (1 - low)
     return f"M{number(left)} {number(bottom)}V{number(top)}H{number(right)}V{number(bottom)}z"
 
 
 def requests_strip(over_time: OverTime) -> Markup:
-    """How many requests each interval's means are of."""
+    """Render a small bar chart of the number of requests in each interval."""
     most = max((interval.requests for interval in over_time.intervals), default=1)
     whole_ms = over_time.to_ms - over_time.from_ms
     blocks = [
-        _block(begin, begin + over_time.step_ms / whole_ms, 0, interval.requests / most, STRIP)
+        _block(begin, begin + over_time.step_ms / whole_ms, 0, interval.requests / most, STRIP_HEIGHT)
         for interval in over_time.intervals
         if (begin := (interval.start_ms - over_time.from_ms) / whole_ms) >= 0
     ]
     return tag(
         "div",
-        tag("svg", tag("text", count(most), x="100%", y="10"), class_="y", height=STRIP, aria_hidden="true"),
         tag(
             "svg",
-            stretched(tag("path", d="".join(blocks), class_="area counts"), height=STRIP),
-            tag("line", class_="grid", x1="0", x2="100%", y1=STRIP, y2=STRIP),
+            tag("text", count(most), x="100%", y="10"),
+            class_="y",
+            height=STRIP_HEIGHT,
+            aria_hidden="true",
+        ),
+        tag(
+            "svg",
+            stretched(tag("path", d="".join(blocks), class_="area counts"), height=STRIP_HEIGHT),
+            tag("line", class_="grid", x1="0", x2="100%", y1=STRIP_HEIGHT, y2=STRIP_HEIGHT),
             class_="plot",
-            height=STRIP,
+            height=STRIP_HEIGHT,
             role="img",
-            aria_label=f"Requests an interval, at most {most:,}",
+            aria_label=f"Requests per interval, at most {most:,}",
         ),
         class_="chart strip",
     )
 
 
 def time_marks(from_ms: int, to_ms: int, about: int = 6) -> list[Tick]:
-    """What an axis of time names."""
+    """Return roughly `about` ticks for a time axis."""
     step = time_step_ms(max(to_ms - from_ms, 1), about)
-    across = Linear(from_ms, to_ms)
-    return [(across.share(at), tick_time(at, step)) for at in time_ticks(from_ms, to_ms, about)]
+    x_scale = Linear(from_ms, to_ms)
+    return [(x_scale.share(at), tick_time(at, step)) for at in time_ticks(from_ms, to_ms, about)]
 
 
 def composition(parts: Iterable[tuple[str, str, float]], label: str) -> Markup:
-    """A bar of a whole's parts: class, words and share of each."""
+    """Render a horizontal stacked bar. Each part is a CSS class, a tooltip and a fraction of the width."""
     at = 0.0
     drawn: list[Markup] = []
-    for class_, words, share in parts:
+    for class_, text, share in parts:
         drawn.append(
             tag(
                 "rect",
@@ -346,7 +366,7 @@ def composition(parts: Iterable[tuple[str, str, float]], label: str) -> Markup:
                 width=percent(share),
                 y="0",
                 height="100%",
-                data_tip=words,
+                data_tip=text,
             )
         )
         at += share
@@ -354,6 +374,6 @@ def composition(parts: Iterable[tuple[str, str, float]], label: str) -> Markup:
 
 
 def share_bar(share: float, class_: str = "") -> Markup:
-    """A share as a bar, in a cell."""
+    """Render a fraction as a bar for a table cell."""
     filled = tag("rect", class_=f"area {class_}".strip(), width=percent(min(max(share, 0), 1)), height="100%")
     return tag("svg", filled, class_="share", aria_hidden="true")

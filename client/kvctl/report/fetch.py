@@ -1,7 +1,7 @@
-"""What a live cluster says: latency, availability, traces, and who is a member.
+"""Fetches the topology, availability, latency and traces for the report from a running cluster.
 
-Owns the questions. Each has its own share of the time, so that a node that hangs does not cost the others their word; the
-traces come last, because to answer that question takes a node the longest.
+Each query gets its own share of the timeout, so that a hanging node cannot use up the time of later queries.
+Traces are fetched last, because they take the nodes longest to return.
 """
 
 from __future__ import annotations
@@ -21,38 +21,43 @@ from kvctl.traces.latency import Snapshot, read_latency
 from kvctl.traces.read import Reading, read_live
 from kvctl.traces.store import TraceStore
 
-QUESTIONS = 4
+QUERY_COUNT = 4
 
 
 @dataclass(slots=True)
 class Live:
-    """The answers."""
+    """The data fetched from a running cluster."""
 
     cluster_id: str = ""
     members: Sequence[Member] = ()
     latency: Snapshot = field(default_factory=Snapshot)
     availability: Availability | None = None
     silent: dict[str, str] = field(default_factory=dict)
-    """Who did not answer, or not to everything, and why."""
+    """The error message of each node that failed to respond to at least one query."""
     denied: dict[str, str] = field(default_factory=dict)
     """The parts of the report that the user may not see, with the node's message."""
 
 
 def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
-    """Ask all nodes; their spans go to `store`. Raises Failure when no node answers, or the user may see nothing."""
-    each_s = timeout_s / QUESTIONS
+    """Query all nodes and add their spans to `store`.
+
+    Raises:
+        CliError: No node responded, or access to both latency and traces was denied.
+    """
+    query_timeout_s = timeout_s / QUERY_COUNT
     live = Live()
-    with Admin(endpoints, each_s) as admin:
-        shape = admin.topology()
-    live.cluster_id, live.members = shape.cluster_id, _members(shape)
-    addresses = [member.address for member in shape.members]
+    with Admin(endpoints, query_timeout_s) as admin:
+        topology = admin.topology()
+    live.cluster_id = topology.cluster_id
+    live.members = _members(topology)
+    addresses = [member.address for member in topology.members]
     denials: dict[str, CliError] = {}
-    with Admin(endpoints, each_s) as admin, _record_denial(denials, "availability"):
+    with Admin(endpoints, query_timeout_s) as admin, _record_denial(denials, "availability"):
         live.availability = _availability(admin, live.silent)
-    with Admin(addresses, each_s) as admin, _record_denial(denials, "latency"):
+    with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "latency"):
         live.latency = read_latency(admin)
     reading = Reading()
-    with Admin(addresses, each_s) as admin, _record_denial(denials, "traces"):
+    with Admin(addresses, query_timeout_s) as admin, _record_denial(denials, "traces"):
         store.add(read_live(admin, reading))
     if "latency" in denials and "traces" in denials:
         raise denials["latency"]
@@ -63,7 +68,7 @@ def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
 
 @contextmanager
 def _record_denial(denials: dict[str, CliError], part: str) -> Iterator[None]:
-    """Continue without a part of the report that the user may not see: the parts need different permissions."""
+    """Record a denial in `denials` and continue, because the parts of a report need different permissions."""
     try:
         yield
     except CliError as failure:
@@ -72,27 +77,27 @@ def _record_denial(denials: dict[str, CliError], part: str) -> Iterator[None]:
         denials[part] = failure
 
 
-def _members(shape: cluster_pb2.TopologyResponse) -> list[Member]:
+def _members(topology: cluster_pb2.TopologyResponse) -> list[Member]:
     return [
         Member(
             member.name,
             member.address,
             message_pb2.NodeState.Name(member.state).removeprefix("NODE_STATE_"),
             member.incarnation,
-            sum(member.name in shard.replicas for shard in shape.shards),
-            [shard.shard for shard in shape.shards if shard.leader == member.name],
+            sum(member.name in shard.replicas for shard in topology.shards),
+            [shard.shard for shard in topology.shards if shard.leader == member.name],
         )
-        for member in shape.members
+        for member in topology.members
     ]
 
 
-def _availability(admin: Admin, silent: dict[str, str]) -> Availability | None:
-    """None: nobody told a record."""
+def _availability(admin: Admin, unreachable: dict[str, str]) -> Availability | None:
+    """Return the availability, or None if no node returned its record. Adds failed nodes to `unreachable`."""
     try:
-        told = collect(admin)
+        collected = collect(admin)
     except CliError as failure:
         if failure.is_denial:
             raise
-        return None  # whoever answers nothing is named by the other questions
-    silent |= told.missing
-    return availability(told.answers, told.missing, told.replicas)
+        return None  # The other queries report the unreachable nodes.
+    unreachable |= collected.missing
+    return availability(collected.answers, collected.missing, collected.replicas)

@@ -1,23 +1,23 @@
-"""How the page says numbers, moments and shares.
-
-Owns the few forms that the command line does not have; durations of requests are `kvctl.traces.format`'s.
-"""
+"""Formats numbers, times and percentages for the report. Request durations use `kvctl.traces.format`."""
 
 from __future__ import annotations
 
 from kvctl.cli.format import duration_text, time_text
 
 NONE = "–"
-"""Where there is no figure."""
+"""The placeholder for a missing value."""
 
 
 def count(number: int) -> str:
-    """As "12,345"."""
+    """Format an integer with thousands separators."""
     return f"{number:,}"
 
 
 def share_text(share: float | None) -> str:
-    """As "12 %", "99.982 %": what is near the whole with the digits that tell it from it. 100 % and 0 % are exact."""
+    """Format a fraction as a percentage, such as "12 %" or "99.982 %".
+
+    Digits are added as needed, so that only exact values show as 0 % or 100 %.
+    """
     if share is None:
         return NONE
     if share in (0.0, 1.0):
@@ -30,22 +30,17 @@ def share_text(share: float | None) -> str:
 
 
 def span_text(ms: float | None) -> str:
-    """A length of time, milliseconds; NONE of None."""
+    """Format a duration in milliseconds, or return the placeholder for None."""
     return NONE if ms is None else duration_text(ms / 1000)
 
 
-def moment(unix_ms: int) -> str:
-    """As "2026-03-01T12:00:00.123Z"."""
-    return time_text(unix_ms)
-
-
 def clock(unix_ms: int) -> str:
-    """The time of day of it, as "12:00:00.123Z"."""
+    """Format the time of day, such as "12:00:00.123Z"."""
     return time_text(unix_ms).partition("T")[2]
 
 
 def tick_time(unix_ms: int, step_ms: int) -> str:
-    """What an axis says: the time of day, or the day where steps are days."""
+    """Format a time axis label with a precision that suits `step_ms`."""
     date, _, time = time_text(unix_ms).partition("T")
     if step_ms >= 86_400_000:
         return date
@@ -53,11 +48,11 @@ def tick_time(unix_ms: int, step_ms: int) -> str:
 
 
 def tick_duration(ns: float) -> str:
-    """What an axis says, as "0.1 ms", "10 ms", "2 s"."""
+    """Format a duration axis label, such as "0.1 ms", "10 ms" or "2 s"."""
     ms = ns / 1e6
     return f"{ms / 1000:g} s" if ms >= 1000 else f"{ms:g} ms"
 
 
-def plural(number: int, one: str, many: str = "") -> str:
-    """As "1 node", "3 nodes"."""
-    return f"{number:,} {one if number == 1 else many or f'{one}s'}"
+def plural(number: int, noun: str) -> str:
+    """Format a count with its noun, such as "1 node" or "3 nodes"."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

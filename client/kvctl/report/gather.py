@@ -1,7 +1,7 @@
-"""From what others found to what the page is made of.
+"""Builds the report's data model from traces and cluster responses.
 
-Owns the selection: which requests, which intervals, which rows of a long trace. The figures are those of `kvctl latency`,
-`kvctl trace` and `kvctl availability`. Asks nobody; see `kvctl.report.fetch`.
+This module selects the requests, intervals and waterfall rows to show. The figures are the same as those of
+`kvctl latency`, `kvctl trace` and `kvctl availability`.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ from kvctl.traces.store import TraceStore
 from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import Row, rows
 
-OPERATORS = "cluster."
-"""What calls of operators begin with; they are none of the load, and this report makes some itself."""
+ADMIN_PREFIX = "cluster."
+"""The prefix of administrative calls. They are not client load, and the report itself makes some."""
 INTERVALS_MIN = 24
 INTERVALS_MAX = 60
 PER_INTERVAL = 4
-"""Of a picture over time: so many, of so many requests each where there are enough."""
+"""The target number of requests per chart interval, within the limits on the number of intervals."""
 _KIND = "operation, consistency, by_client"
 PER_KIND = 3
-"""Of each kind so many are among the slowest, however quick it is."""
+"""This many of the slowest requests of each kind are always shown."""
 ROWS_MAX = 250
-ROWS_IN_ALL = 12_000
-"""Of one waterfall, and of all: a page stays below 3 MB."""
+TOTAL_ROWS_MAX = 12_000
+"""The row limit for all waterfalls together, which keeps the page below 3 MB. `ROWS_MAX` limits each one."""
 HAPPENINGS = ("election", "snapshot.install", "snapshot.send", "disk_stall")
-HAPPENINGS_MAX = 200
-ALL = 1_000_000
+EVENTS_MAX = 200
+NO_LIMIT = 1_000_000
 
 
 def latency_of_nodes(snapshot: Snapshot) -> Latency | None:
-    """What the nodes counted: every request. None: there was none."""
+    """Return the latency of all requests from the nodes' histograms, or None if there were no requests."""
     series: dict[Kind, list[Histogram]] = defaultdict(list)
     for node in snapshot.nodes.values():
         for (operation, consistency, stage), histogram in node.series.items():
-            if not stage and not operation.startswith(OPERATORS):
+            if not stage and not operation.startswith(ADMIN_PREFIX):
                 name = CONSISTENCIES[consistency] if consistency < len(CONSISTENCIES) else str(consistency)
                 series[Kind(operation, name)].append(histogram)
     found = {kind: merged(histograms) for kind, histograms in series.items()}
@@ -59,19 +59,20 @@ def latency_of_nodes(snapshot: Snapshot) -> Latency | None:
 
 
 def latency_of_spans(store: TraceStore) -> Latency | None:
-    """What spans tell: only of requests that left some. None: there was none."""
+    """Return the latency of the traced requests, or None if there are none."""
     query = """select operation, consistency, kind = 'client' as by_client, list(duration_ns // 1000) as us
         from spans where operation <> '' and stage = '' group by all"""
     found: dict[Kind, Histogram] = {}
     for row in store.query(query):
-        histogram = found[Kind(row["operation"], row["consistency"], row["by_client"])] = Histogram()
+        histogram = Histogram()
+        found[Kind(row["operation"], row["consistency"], row["by_client"])] = histogram
         for us in row["us"]:
             histogram.record(us)
     return _latency(None, found, latency_of_traces(store))
 
 
 def with_clients(counted: Latency, traced: Latency) -> Latency:
-    """What nodes counted, and beside it what clients saw, which nodes cannot know."""
+    """Add the client-side latency from traces to the latency that the nodes counted."""
     seen = {kind: traced.distributions[kind] for kind in traced.distributions if kind.by_client}
     together = {**counted.distributions, **seen}
     distributions = {kind: together[kind] for kind in sorted(together, key=lambda kind: kind.is_part)}
@@ -81,7 +82,7 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
 def _latency(
     since_ms: int | None, found: Mapping[Kind, Histogram], stage_rows: Iterable[StageRow]
 ) -> Latency | None:
-    distributions = {kind: found[kind] for kind in sorted(found, key=_weight(found)) if found[kind].count}
+    distributions = {kind: found[kind] for kind in sorted(found, key=_sort_key(found)) if found[kind].count}
     stages: dict[Kind, list[StageRow]] = {kind: [] for kind in distributions}
     for row in stage_rows:
         kind = Kind(row.operation, row.consistency, row.stage.startswith("client"))
@@ -90,49 +91,55 @@ def _latency(
     return Latency(since_ms, distributions, stages) if distributions else None
 
 
-def _weight(found: Mapping[Kind, Histogram]) -> Callable[[Kind], tuple[bool, int, Kind]]:
-    """What most time went to comes first; parts of others come last."""
+def _sort_key(found: Mapping[Kind, Histogram]) -> Callable[[Kind], tuple[bool, int, Kind]]:
+    """Return a sort key that orders kinds by descending total time, with sub-requests last."""
     return lambda kind: (kind.is_part, -found[kind].sum_us, kind)
 
 
 def over_time(store: TraceStore) -> dict[Kind, OverTime]:
-    """The stages of each kind, interval by interval: the fewer requests, the longer the intervals."""
+    """Return the stage times of each kind over time. Kinds with fewer requests get longer intervals."""
     window = window_of_spans(store)
     if window is None:
         return {}
-    kept: dict[Kind, dict[str, int]] = defaultdict(dict)
+    sampled_by: dict[Kind, dict[str, int]] = defaultdict(dict)
     for row in store.query(
-        f"select {_KIND}, kept, count(*) as n from requests where not background group by all"
+        f"select {_KIND}, sampled_by, count(*) as n from requests where not background group by all"
     ):
-        kept[_kind(row)][row["kept"]] = row["n"]
-    ranked = sorted(kept, key=lambda kind: (-sum(kept[kind].values()), kind))
-    return {kind: _over_time(store, kind, window, kept[kind]) for kind in ranked}
+        sampled_by[_kind(row)][row["sampled_by"]] = row["n"]
+    ranked = sorted(sampled_by, key=lambda kind: (-sum(sampled_by[kind].values()), kind))
+    return {kind: _over_time(store, kind, window, sampled_by[kind]) for kind in ranked}
 
 
-def _over_time(store: TraceStore, kind: Kind, window: tuple[int, int], kept: Mapping[str, int]) -> OverTime:
-    wanted = min(INTERVALS_MAX, max(INTERVALS_MIN, sum(kept.values()) // PER_INTERVAL))
+def _over_time(
+    store: TraceStore, kind: Kind, window: tuple[int, int], sampled_by: Mapping[str, int]
+) -> OverTime:
+    wanted = min(INTERVALS_MAX, max(INTERVALS_MIN, sum(sampled_by.values()) // PER_INTERVAL))
     step_ms = time_step_ms(window[1] - window[0], wanted)
     begin_ms = window[0] // step_ms * step_ms
-    place = f"(start_ns // 1000000 - {begin_ms}) // {step_ms} as place"
+    position = f"(start_ns // 1000000 - {begin_ms}) // {step_ms} as bucket"
     chosen = "not background and operation = ? and consistency = ? and by_client = ?"
     counts = {
-        row["place"]: row["n"]
+        row["bucket"]: row["n"]
         for row in store.query(
-            f"select {place}, count(*) as n from requests where {chosen} group by all", kind
+            f"select {position}, count(*) as n from requests where {chosen} group by all", kind
         )
     }
     sums: dict[int, dict[str, int]] = defaultdict(dict)
     for row in store.query(
-        f"""select {place}, stage, sum(ns)::bigint as ns from steps join requests using (trace_id, span_id)
-        where {chosen} group by all""",
+        f"""select {position}, stage, sum(ns)::bigint as ns
+        from steps join requests using (trace_id, span_id) where {chosen} group by all""",
         kind,
     ):
-        sums[row["place"]][row["stage"]] = row["ns"]
+        sums[row["bucket"]][row["stage"]] = row["ns"]
     intervals = [
-        LatencyBucket(begin_ms + place * step_ms, n, {stage: ns / n for stage, ns in sums[place].items()})
-        for place, n in sorted(counts.items())
+        LatencyBucket(
+            begin_ms + position * step_ms, n, {stage: ns / n for stage, ns in sums[position].items()}
+        )
+        for position, n in sorted(counts.items())
     ]
-    return OverTime(step_ms, begin_ms, max(window[1], intervals[-1].start_ms + step_ms), intervals, kept)
+    return OverTime(
+        step_ms, begin_ms, max(window[1], intervals[-1].start_ms + step_ms), intervals, sampled_by
+    )
 
 
 def _kind(row: Mapping[str, object]) -> Kind:
@@ -140,55 +147,59 @@ def _kind(row: Mapping[str, object]) -> Kind:
 
 
 def slowest(store: TraceStore, limit: int) -> list[Slow]:
-    """The slowest requests of all, and a few of each kind; the longest first."""
+    """Return the `limit` slowest requests plus the slowest few of each kind, longest first."""
     chosen = f"""(trace_id, span_id) in (select (trace_id, span_id) from requests where not background
         qualify row_number() over (order by duration_ns desc, trace_id, span_id) <= {limit}
-        or row_number() over (partition by operation, consistency, by_client order by duration_ns desc, trace_id, span_id)
+        or row_number() over (partition by {_KIND} order by duration_ns desc, trace_id, span_id)
           <= {PER_KIND})"""
-    found = store.slowest(f"not background and {chosen}", limit=ALL)
-    rows_max = min(ROWS_MAX, ROWS_IN_ALL // max(len(found), 1))
+    found = store.slowest(f"not background and {chosen}", limit=NO_LIMIT)
+    rows_max = min(ROWS_MAX, TOTAL_ROWS_MAX // max(len(found), 1))
     return [_slow(store, trace, node, rows_max) for trace, node in found]
 
 
 def _slow(store: TraceStore, trace: Trace, node: Node, rows_max: int) -> Slow:
     parts = by_part(critical_path(node))
     alone = Trace(trace.trace_id, [node], trace.related)
-    every = rows(alone)
-    kept = most_telling(every, rows_max)
+    all_rows = rows(alone)
+    shown = most_telling(all_rows, rows_max)
     explanation = store.explain(trace, node)
-    return Slow(describe(trace, node, parts), explanation, parts, kept, len(every) - len(kept))
+    return Slow(describe(trace, node, parts), explanation, parts, shown, len(all_rows) - len(shown))
 
 
-def most_telling(every: Sequence[Row], rows_max: int) -> list[Row]:
-    """Of a long picture the rows that the request waited for, then the longest, each with those that it is part of."""
-    if len(every) <= rows_max:
-        return list(every)
-    above: list[int] = []
+def most_telling(all_rows: Sequence[Row], rows_max: int) -> list[Row]:
+    """Select at most `rows_max` waterfall rows, each with its ancestors.
+
+    Rows on the critical path are preferred, then the longest.
+    """
+    if len(all_rows) <= rows_max:
+        return list(all_rows)
+    ancestors: list[int] = []
     parents: list[int] = []
-    for place, row in enumerate(every):
-        del above[row.depth :]
-        parents.append(above[-1] if above else -1)
-        above.append(place)
-    kept: set[int] = set()
-    for place in sorted(
-        range(len(every)), key=lambda place: (-every[place].critical_ns, -every[place].duration_ns, place)
+    for position, row in enumerate(all_rows):
+        del ancestors[row.depth :]
+        parents.append(ancestors[-1] if ancestors else -1)
+        ancestors.append(position)
+    selected: set[int] = set()
+    for position in sorted(
+        range(len(all_rows)),
+        key=lambda position: (-all_rows[position].critical_ns, -all_rows[position].duration_ns, position),
     ):
-        line = set()
-        while place >= 0 and place not in kept:
-            line.add(place)
-            place = parents[place]
-        if len(kept) + len(line) <= rows_max:
-            kept |= line
-    return [every[place] for place in sorted(kept)]
+        chain = set()
+        while position >= 0 and position not in selected:
+            chain.add(position)
+            position = parents[position]
+        if len(selected) + len(chain) <= rows_max:
+            selected |= chain
+    return [all_rows[position] for position in sorted(selected)]
 
 
 def happenings(store: TraceStore) -> list[Event]:
-    """Elections, snapshots and stalls that left spans; the latest, by time."""
+    """Return the latest traced elections, snapshots and disk stalls, oldest first."""
     names = ", ".join(f"'{name}'" for name in HAPPENINGS)
     found = store.query(
         f"""select r.start_ns // 1000000 as at_ms, r.duration_ns, r.operation, s.node, s.shard, s.attributes
         from requests r join spans s using (trace_id, span_id)
-        where r.background and r.operation in ({names}) order by r.start_ns desc limit {HAPPENINGS_MAX}"""
+        where r.background and r.operation in ({names}) order by r.start_ns desc limit {EVENTS_MAX}"""
     )
     return [
         Event(
@@ -208,35 +219,37 @@ def _cause(attributes: str) -> str:
 
 
 def outcomes_of_clients(store: TraceStore) -> tuple[SuccessRate, ...]:
-    """How operations ended for clients that left spans."""
+    """Return the success rates from the clients' spans."""
     columns = "trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed, message"
     rows = store.query(f"select {columns}, attributes from spans where kind = 'client' and operation <> ''")
     return of_clients(Span(**row | {"attributes": json.loads(row["attributes"])}) for row in rows)
 
 
 def outcomes_of_traces(store: TraceStore) -> tuple[SuccessRate, ...]:
-    """How requests that left spans ended, as nodes see it."""
+    """Return the success rates of the requests that only the nodes traced."""
     counts: Counter[tuple[str, str, str]] = Counter()
     for row in store.query(
-        "select operation, consistency, error, count(*) as n from requests where not background and not by_client group by all"
+        """select operation, consistency, error, count(*) as n from requests
+        where not background and not by_client group by all"""
     ):
         counts[row["operation"], row["consistency"].upper(), row["error"] or "OK"] += row["n"]
     return success_rates(counts)
 
 
 def window_of_spans(store: TraceStore) -> tuple[int, int] | None:
-    """From the first request's beginning to the last one's end, Unix milliseconds."""
+    """Return the start of the first request and the end of the last in Unix milliseconds, or None."""
     ((first, last),) = (
         row.values()
         for row in store.query(
-            "select min(start_ns) // 1000000, max(start_ns + duration_ns) // 1000000 + 1 from requests where not background"
+            """select min(start_ns) // 1000000, max(start_ns + duration_ns) // 1000000 + 1
+            from requests where not background"""
         )
     )
     return None if first is None else (first, last)
 
 
 def make(store: TraceStore, live: Live | None, sources: Sources, limit: int) -> Report:
-    """All of it: of what `store` holds and the cluster told; `limit`: how many slowest requests."""
+    """Build the report from the traces in `store` and the cluster's data, with `limit` slowest requests."""
     ((sources.spans,),) = (row.values() for row in store.query("select count(*) as spans from spans"))
     sources.requests = store.count("not background")
     found = live.availability if live is not None else None

@@ -1,13 +1,10 @@
-"""Section: how long requests took.
-
-Owns its look.
-"""
+"""Renders the report's "Latency" section."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvcommon.histogram import Histogram, summarize
+from kvcommon.histogram import Histogram, Summary, summarize
 from kvctl.report import charts, palette
 from kvctl.report.format import count, plural, tick_duration
 from kvctl.report.markup import Markup, join, tag
@@ -25,13 +22,13 @@ FIGURES = (
     ("p999", "p99.9"),
     ("max", "max"),
 )
-"""Of a summary, and how they are headed."""
-LEAST = {"p99": 100, "p999": 1000}
-"""Of fewer requests a percentile is no more than the slowest of them."""
+"""The summary fields to show, each with its column heading."""
+PERCENTILE_COUNT_MIN = {"p99": 100, "p999": 1000}
+"""With fewer requests than this, the percentile is simply the slowest request."""
 
 
 def latency_section(report: Report) -> Markup:
-    """Percentile curves and a table with the shapes."""
+    """Render the percentile chart and the table of distributions."""
     found = report.latency
     if found is None:
         return section("latency", "Latency", "", missing(nothing_known(report)))
@@ -45,30 +42,33 @@ def latency_section(report: Report) -> Markup:
 
 
 def nothing_known(report: Report) -> str:
-    """Why there is no request."""
+    """Return the message to show when there are no requests."""
     if report.sources.asked and not report.sources.files:
-        return "No request is known: nobody asked these nodes for anything since they started."
-    return "No request is in these files."
+        return "The nodes have received no requests since they started."
+    return "The trace files contain no requests."
 
 
 def _lead(found: Latency, restarted: Sequence[str]) -> Markup:
     if found.since_ms is None:
         return join(
-            ["Of requests that left spans. Slow and failed ones always do, so that percentiles lean to them."]
+            ["Based on traced requests. Slow and failed ones are always traced, which skews percentiles."]
         )
     clients = any(kind.by_client for kind in found.distributions)
     view = (
-        "Those in the client are of requests that left spans there."
+        "Client-side figures are based on the requests that clients traced."
         if clients
-        else "The way to the client is not in them."
+        else "Network time to the client is not included."
     )
-    words = ", those forwarded on both; percentiles are exact to 3 %. A node counts from its start on, the first since "
-    again = f"; {listed(restarted)} started again later and lost what was counted before" if restarted else ""
-    return join(["Of every request, as all nodes counted it", words, at(found.since_ms), again, ". ", view])
+    intro = (
+        "Based on all requests that the nodes counted; a forwarded request counts on both nodes. "
+        "Percentiles are accurate to 3 %. Each node counts from its start, the earliest at "
+    )
+    restarts = f"; {listed(restarted)} restarted later and lost the earlier counts" if restarted else ""
+    return join([intro, at(found.since_ms), restarts, ". ", view])
 
 
 def legend(distributions: Mapping[Kind, Histogram]) -> Markup:
-    """What the lines are."""
+    """Render the legend of the percentile chart."""
     return tag(
         "ul",
         *(_entry(kind, histogram) for kind, histogram in distributions.items() if not kind.is_part),
@@ -88,7 +88,7 @@ def _entry(kind: Kind, histogram: Histogram) -> Markup:
 
 
 def swatch(kind: Kind) -> Markup:
-    """A piece of its line."""
+    """Render a short sample of the kind's line style."""
     line = tag(
         "line",
         class_=charts.line_class(kind),
@@ -102,7 +102,7 @@ def swatch(kind: Kind) -> Markup:
 
 
 def _table(found: Latency) -> Markup:
-    across = charts.ridge_axis(found.distributions.values())
+    scale = charts.ridge_axis(found.distributions.values())
     headers = ["operation", "consistency", "count", *(header for _, header in FIGURES), "distribution"]
     rows = [
         [
@@ -110,7 +110,7 @@ def _table(found: Latency) -> Markup:
             " ".join(filter(None, (kind.consistency, "in the client" if kind.by_client else ""))),
             count(histogram.count),
             *figures(summarize(histogram)),
-            charts.ridge(histogram, across, kind.words, palette.operation_class(kind.operation)),
+            charts.ridge(histogram, scale, kind.words, palette.operation_class(kind.operation)),
         ]
         for kind, histogram in found.distributions.items()
     ]
@@ -122,26 +122,26 @@ def _table(found: Latency) -> Markup:
         ),
         tag(
             "p",
-            f"Shapes share one axis, {_ends(across)}, logarithmic; the marks are the median and p99.",
+            f"The distributions share a logarithmic axis from {_ends(scale)}. Lines mark the median and p99.",
             class_="remark",
         ),
     )
 
 
-def _ends(across: Log) -> str:
-    return f"{tick_duration(across.low * 1000)} to {tick_duration(across.high * 1000)}"
+def _ends(scale: Log) -> str:
+    return f"{tick_duration(scale.low * 1000)} to {tick_duration(scale.high * 1000)}"
 
 
-def figures(summary: object) -> list[str]:
-    """The cells of a summary in microseconds; a percentile that is no more than the slowest is pale."""
-    number = getattr(summary, "count")  # noqa: B009
+def figures(summary: Summary) -> list[str]:
+    """Return the table cells for a summary. Percentiles with too few requests are greyed out."""
+    number = summary.count
     cells: list[str] = []
     for name, _ in FIGURES:
-        words = duration_words(getattr(summary, name) * 1000)
-        few = number < LEAST.get(name, 0)
+        text = duration_words(getattr(summary, name) * 1000)
+        few = number < PERCENTILE_COUNT_MIN.get(name, 0)
         cells.append(
-            tag("span", words, class_="pale", title=f"of {plural(number, 'request')}: its slowest")
+            tag("span", text, class_="pale", title=f"the slowest of only {plural(number, 'request')}")
             if few
-            else words
+            else text
         )
     return cells

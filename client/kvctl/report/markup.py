@@ -1,7 +1,7 @@
-"""HTML and SVG by construction: what is not markup already is escaped.
+"""Builds HTML and SVG elements, escaping every string that is not already `Markup`.
 
-Owns the only way from text to markup. Invariant: whatever comes from data (keys, names, errors) goes through `tag` or `text`,
-which escape it and make its control characters visible; only literals of this package become `Markup` directly.
+Invariant: all data (keys, names, errors) passes through `tag` or `text`, which escape it and make control
+characters visible. Only this package's own literals are wrapped in `Markup` directly.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from collections.abc import Iterable, Sequence
 from kvctl.cli.errors import printable
 
 VOID = frozenset({"br", "col", "hr", "link", "meta"})
-"""Elements of HTML that have no end."""
+"""HTML elements that have no closing tag."""
 SHAPES = frozenset({"circle", "line", "path", "rect"})
-"""Elements of SVG that hold nothing."""
+"""SVG elements that are written as self-closing tags."""
 
 
 class Markup(str):
-    """Text that is markup already."""
+    """A string that is already safe HTML and is not escaped again."""
 
     __slots__ = ()
 
@@ -27,18 +27,20 @@ NOTHING = Markup("")
 
 
 def text(value: str) -> Markup:
-    """As it stands, whatever it holds."""
+    """Escape `value`, unless it is already `Markup`."""
     return value if isinstance(value, Markup) else Markup(html.escape(printable(value, keep="\n\t")))
 
 
 def join(parts: Iterable[str], between: str = "") -> Markup:
-    """One after the other; what is not markup is escaped."""
+    """Join `parts` with the separator `between`, escaping any that are not `Markup`."""
     return Markup(text(between).join(text(part) for part in parts))
 
 
 def tag(name: str, /, *children: str, **attributes: object) -> Markup:
-    """An element. Of attributes "_" stands for "-", and one at the end for nothing: class_, data_tip; None and False leave
-    them out, True has no value.
+    """Build an element.
+
+    In attribute names, a trailing underscore is dropped (`class_`) and other underscores become hyphens
+    (`data_tip`). A value of None or False omits the attribute, and True writes it without a value.
     """
     opening = f"<{name}{''.join(_attribute(key, value) for key, value in attributes.items())}"
     if name in SHAPES:
@@ -60,21 +62,17 @@ def _attribute(key: str, value: object) -> str:
 
 
 def number(value: float) -> str:
-    """A coordinate, to the hundredth."""
+    """Format a coordinate with at most two decimal places."""
     return f"{value:.2f}".rstrip("0").rstrip(".")
 
 
 def percent(share: float) -> str:
-    """A coordinate as a share of the width: it follows the window, and what stands beside it does not shrink."""
+    """Format a fraction as a percentage coordinate, which scales with the window without scaling text."""
     return f"{number(100 * share)}%"
 
 
 def tip(title: str, lines: Iterable[Sequence[str]] = ()) -> str:
-    """What the script shows where the pointer is, for `data_tip`: a title, then lines of a colour's class, name and value."""
-    rows = ["\t".join(_plain(cell) for cell in line) for line in lines]
-    return "\n".join([_plain(title), *rows])
-
-
-def _plain(cell: str) -> str:
-    """Without the separators."""
-    return printable(cell)
+    """Encode a tooltip for the `data_tip` attribute. Each line is a colour class, a name and a value."""
+    # `printable` escapes tabs and newlines, so data cannot contain the separators.
+    rows = ["\t".join(printable(cell) for cell in line) for line in lines]
+    return "\n".join([printable(title), *rows])

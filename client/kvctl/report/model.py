@@ -1,7 +1,4 @@
-"""What the page is made of. Data only; sections draw it, `gather` fills it.
-
-Everything in here comes from `kvctl.traces`, `kvctl.availability` or a node's answer as it is: nothing is computed twice.
-"""
+"""Data classes for the report's content. `gather` fills them, and the section modules render them."""
 
 from __future__ import annotations
 
@@ -19,79 +16,79 @@ from kvctl.traces.waterfall import Row
 
 
 class Kind(NamedTuple):
-    """Requests that can be compared."""
+    """A kind of request: those with the same operation, consistency and point of measurement."""
 
     operation: str
-    """As "put"; a part of one as "txn/prepare"."""
+    """An operation such as "put", or a sub-request such as "txn/prepare"."""
     consistency: str
-    """As "strong"; empty: the operation has none."""
+    """The consistency, such as "strong", or empty if the operation has none."""
     by_client: bool = False
-    """Whether it is the client's view: with its queue and the network."""
+    """True if measured by the client, which includes its queue and the network."""
 
     @property
     def words(self) -> str:
-        """As "put strong"."""
+        """A label such as "put strong"."""
         return " ".join(
             filter(None, (self.operation, self.consistency, "in the client" if self.by_client else ""))
         )
 
     @property
     def is_part(self) -> bool:
-        """Whether it is a part of other requests."""
+        """True for a sub-request of another request."""
         return "/" in self.operation
 
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """How long requests took."""
+    """The latency distributions of all kinds of requests."""
 
     since_ms: int | None
-    """Since when nodes counted every request; None: these are only those that left spans, as the client's view always is."""
+    """The start of the counted period, or None if the figures come from traces, as client figures do."""
     distributions: Mapping[Kind, Histogram]
-    """Microseconds."""
+    """The total durations, in microseconds."""
     stages: Mapping[Kind, Sequence[StageRow]]
-    """Microseconds; the whole is not among them."""
+    """The durations of the individual stages, in microseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class LatencyBucket:
-    """What requests of one kind waited for, of those that began in it."""
+    """The stage times of the requests of one kind that started within one interval."""
 
     start_ms: int
     requests: int
     means_ns: Mapping[str, float]
-    """By stage: time on the critical path a request. They sum to the mean duration."""
+    """The mean time on the critical path, by stage. The values add up to the mean duration."""
 
 
 @dataclass(frozen=True, slots=True)
 class OverTime:
-    """The stages of one kind of request over time."""
+    """The stage times of one kind of request over time."""
 
     step_ms: int
     from_ms: int
     to_ms: int
     intervals: Sequence[LatencyBucket]
-    """Only those with requests; by start."""
-    kept: Mapping[str, int]
-    """How many requests left spans because they were sampled, slow, failed or superseded."""
+    """The intervals that contain requests, in chronological order."""
+    sampled_by: Mapping[str, int]
+    """The number of traced requests by reason: sampled, slow, failed or superseded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """One of the slowest requests."""
+    """One of the slowest requests, with its explanation and waterfall."""
 
     request: Request
     explanation: Explanation
     parts: Mapping[Part, int]
-    """Its critical path, nanoseconds."""
+    """The time on the critical path by part, in nanoseconds."""
     rows: Sequence[Row]
     left_out: int
-    """Rows that are not drawn: those that it waited for least."""
+    """The number of waterfall rows that were omitted as least relevant."""
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that nobody asked for: an election, a snapshot, a stalled disk."""
+    """A background event, such as an election, a snapshot or a disk stall."""
 
     at_ms: int
     duration_ns: int
@@ -110,48 +107,48 @@ class Member:
     state: str = ""
     incarnation: int = 0
     shards: int = 0
-    """How many it holds."""
+    """The number of shards that the node hosts."""
     leads: Sequence[int] = ()
 
 
 @dataclass(slots=True)
 class Sources:
-    """Where all of it comes from, and what is missing."""
+    """The report's data sources, and the data that could not be obtained."""
 
     made_at_ms: int
     files: Sequence[str] = ()
     asked: Sequence[str] = ()
-    """Addresses of the cluster; empty: it was not asked."""
+    """The addresses that were queried, or empty if the cluster was not queried."""
     silent: dict[str, str] = field(default_factory=dict)
-    """Nodes that did not answer, or not to everything, and why."""
+    """The error message of each node that failed to respond to at least one query."""
     denied: dict[str, str] = field(default_factory=dict)
     """The parts of the report that the user may not see, with the node's message."""
     spans: int = 0
     requests: int = 0
-    """Of them, those that left spans."""
+    """The number of traced requests."""
     damaged_lines: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Everything. None, or empty: it is not known, and the page says why."""
+    """The content of a report. Fields are None or empty where the data is not available."""
 
     sources: Sources
     cluster_id: str = ""
     members: Sequence[Member] = ()
     window: tuple[int, int] | None = None
-    """Unix milliseconds; from the first to the last that is known."""
+    """The first and last time covered by the data, in Unix milliseconds."""
     latency: Latency | None = None
     over_time: Mapping[Kind, OverTime] = field(default_factory=dict)
     slowest: Sequence[Slow] = ()
-    """The slowest of all first, then those of each kind."""
+    """The slowest requests overall, followed by the slowest of each kind."""
     slowest_of_all: int = 0
-    """So many of them are the slowest of all."""
+    """The number of leading entries of `slowest` that are the slowest overall."""
     happenings: Sequence[Event] = ()
     availability: Availability | None = None
     outcomes: Sequence[SuccessRate] = ()
-    """As nodes answered: all requests."""
+    """The success rates of all requests, from the nodes' counters."""
     outcomes_of_clients: Sequence[SuccessRate] = ()
-    """As clients saw it that left spans."""
+    """The success rates from the clients' traces."""
     outcomes_of_traces: Sequence[SuccessRate] = ()
-    """As nodes answered those that left spans."""
+    """The success rates from the nodes' traces."""

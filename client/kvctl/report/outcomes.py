@@ -1,7 +1,4 @@
-"""Section: how requests ended.
-
-Owns its look. What counts as answered is `kvctl.availability.outcomes`'s.
-"""
+"""Renders the report's "Outcomes" section. `kvctl.availability.outcomes` defines what counts as answered."""
 
 from __future__ import annotations
 
@@ -15,58 +12,59 @@ from kvctl.report.model import Report
 from kvctl.report.sections import missing, section
 from kvctl.report.tables import table
 
-CARRIER = "batch"
-"""Its operations count by themselves."""
+BATCH = "batch"
+"""Batches are excluded from totals, because their operations are counted individually."""
 
 
 def owed(rate: SuccessRate) -> Mapping[str, int]:
-    """What the cluster did not answer, by reason."""
+    """Return the number of unanswered requests by error reason."""
     return {outcome: number for outcome, number in rate.counts.items() if is_owed(outcome)}
 
 
 def of_callers(rates: Iterable[SuccessRate]) -> list[SuccessRate]:
-    """Requests that somebody asked for: neither parts of others nor what carries others."""
-    return [rate for rate in rates if "/" not in rate.operation and rate.operation != CARRIER]
+    """Return the rates of client operations, excluding sub-requests and batches."""
+    return [rate for rate in rates if "/" not in rate.operation and rate.operation != BATCH]
 
 
 def outcomes_section(report: Report) -> Markup:
-    """Success rates by operation and consistency: as nodes answered, and as clients saw it."""
+    """Render the success rates by operation and consistency, as seen by nodes and by clients."""
     lead = (
-        "An error that tells the caller something about its own request, such as COMPARE_FAILED, is an answer; what the "
-        "cluster owed and did not give is none."
+        "An error about the request itself, such as COMPARE_FAILED, counts as answered. A request that the "
+        "cluster failed to serve counts as not answered."
     )
-    tables = [*_of_nodes(report), *_of_clients(report)]
+    tables = [*_node_outcomes(report), *_client_outcomes(report)]
     if not tables:
-        return section("outcomes", "Outcomes", "", missing("No outcome of any request is known."))
+        return section("outcomes", "Outcomes", "", missing("No request outcomes are available."))
     return section("outcomes", "Outcomes", lead, *tables)
 
 
-def _of_nodes(report: Report) -> Iterator[Markup]:
+def _node_outcomes(report: Report) -> Iterator[Markup]:
     if report.outcomes:
-        remark = (
-            "Since each node's start. A request that one node forwarded to another counts once, on the first."
-        )
-        if report.availability is not None and (said := lost_text(report.availability)):
-            remark = f"{remark} {said}"
+        remark = "Counted since each node started. A forwarded request counts once, on the first node."
+        if report.availability is not None and (lost := lost_text(report.availability)):
+            remark = f"{remark} {lost}"
         yield from (
-            tag("h3", "As nodes answered"),
+            tag("h3", "Seen by nodes"),
             _rates(report.outcomes, exact=True),
             tag("p", remark, class_="remark"),
         )
     elif report.outcomes_of_traces:
         remark = (
-            "Only requests that left spans: those that fail always do, those that succeed only when they are sampled or slow. "
-            "No success rate follows from that; a live cluster counts all."
+            "These are traced requests only. Failed requests are always traced, but successful ones only if "
+            "they are sampled or slow, so no success rate is shown. Query a running cluster to get one."
         )
         rates = _rates(report.outcomes_of_traces, exact=False)
-        yield from (tag("h3", "As nodes answered"), rates, tag("p", remark, class_="remark"))
+        yield from (tag("h3", "Seen by nodes"), rates, tag("p", remark, class_="remark"))
 
 
-def _of_clients(report: Report) -> Iterator[Markup]:
+def _client_outcomes(report: Report) -> Iterator[Markup]:
     if report.outcomes_of_clients:
-        remark = "Operations with all their attempts, of clients that left spans; right if they sample whatever the end."
+        remark = (
+            "Each traced operation counts once, including its retries. The rates are accurate only if "
+            "clients sample operations regardless of their outcome."
+        )
         rates = _rates(report.outcomes_of_clients, exact=True)
-        yield from (tag("h3", "As clients saw it"), rates, tag("p", remark, class_="remark"))
+        yield from (tag("h3", "Seen by clients"), rates, tag("p", remark, class_="remark"))
 
 
 def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
@@ -76,7 +74,7 @@ def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
         *(["success rate"] if exact else []),
         "answered",
         "not answered",
-        "how they ended",
+        "outcomes",
     ]
     rows = [
         [
@@ -85,7 +83,7 @@ def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
             *([share_text(rate.share)] if exact else []),
             count(rate.answered),
             tag("strong", count(rate.unanswered), class_="bad") if rate.unanswered else "0",
-            _endings(rate),
+            _outcome_badges(rate),
         ]
         for rate in sorted(rates, key=lambda rate: ("/" in rate.operation, rate.operation, rate.consistency))
     ]
@@ -102,8 +100,8 @@ def _consistency(rate: SuccessRate) -> str:
     return "" if rate.consistency == "UNSPECIFIED" else rate.consistency.lower()
 
 
-def _endings(rate: SuccessRate) -> Markup:
-    """Every outcome, the most frequent first."""
+def _outcome_badges(rate: SuccessRate) -> Markup:
+    """Render each outcome with its count, most frequent first."""
     ranked = sorted(rate.counts.items(), key=lambda item: (-item[1], item[0]))
     return join(
         (

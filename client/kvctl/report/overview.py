@@ -1,7 +1,4 @@
-"""The top of the page: which cluster, when, what stands out, and the few figures that everybody looks for.
-
-Owns its look.
-"""
+"""Renders the top of the report: the cluster, the period, the findings and the key figures."""
 
 from __future__ import annotations
 
@@ -17,17 +14,16 @@ from kvctl.report.tables import table
 from kvctl.traces.format import duration_words
 
 KINDS_MAX = 2
-"""Whose latency is among the first figures."""
+"""The maximum number of request kinds whose latency appears among the key figures."""
 
 
 def overview(report: Report) -> Markup:
-    """All of it."""
     found = findings(report)
     return tag(
         "header",
         tag("p", "kvnode report", class_="label"),
         tag("h1", _title(report)),
-        tag("p", join(_when(report)), class_="window"),
+        tag("p", join(_period(report)), class_="window"),
         tag("ul", *(tag("li", prose(sentence)) for sentence in found), class_="findings")
         if found
         else NOTHING,
@@ -48,9 +44,9 @@ def _title(report: Report) -> str:
     )
 
 
-def _when(report: Report) -> Iterator[str]:
+def _period(report: Report) -> Iterator[str]:
     if report.window is None:
-        yield "Nothing is on record."
+        yield "No data was recorded."
         return
     from_ms, to_ms = report.window
     yield from (at(from_ms), " – ", at(to_ms), f" · {span_text(to_ms - from_ms)} · all times are UTC")
@@ -61,23 +57,25 @@ def _tiles(report: Report) -> Iterator[Markup]:
     answered = sum(rate.answered for rate in rates)
     unanswered = sum(rate.unanswered for rate in rates)
     if answered + unanswered:
-        is_whole = report.availability is None or not report.availability.lost_counts
+        is_complete = report.availability is None or not report.availability.lost_counts
         yield _tile(
             "requests",
             count(answered + unanswered),
-            "as nodes counted them" if is_whole else "since the last restart",
+            "counted by the nodes" if is_complete else "since the last restart",
         )
         share = share_text(answered / (answered + unanswered))
-        yield _tile("answered" if is_whole else "answered of these", share, f"{count(unanswered)} were not")
+        yield _tile(
+            "answered" if is_complete else "answered since restart", share, f"{count(unanswered)} unanswered"
+        )
     elif report.sources.requests:
-        yield _tile("requests", count(report.sources.requests), "that left spans")
+        yield _tile("requests", count(report.sources.requests), "traced")
     if report.latency is not None:
         known = [kind for kind in report.latency.distributions if not kind.is_part]
         for kind in [
             kind for kind in known if not kind.by_client or kind._replace(by_client=False) not in known
         ][:KINDS_MAX]:
             histogram = report.latency.distributions[kind]
-            p50, p99 = (duration_words(histogram.percentile(one) * 1000) for one in (50, 99))
+            p50, p99 = (duration_words(histogram.percentile(percent) * 1000) for percent in (50, 99))
             yield _tile(kind.words, p50, f"median; p99 {p99}")
     if report.availability is not None:
         system = report.availability.system.figures
@@ -88,14 +86,14 @@ def _tiles(report: Report) -> Iterator[Markup]:
             f"of {span_text(system.up_ms + system.down_ms)}",
         )
         yield _tile(
-            "failures of nodes",
+            "node failures",
             count(failures),
             _stops(sum(n.figures.stops for n in report.availability.nodes)),
         )
 
 
 def _stops(number: int) -> str:
-    return f"and {plural(number, 'stop')} by plan" if number else "no stop by plan"
+    return f"and {plural(number, 'planned stop')}" if number else "no planned stops"
 
 
 def _tile(name: str, value: str, remark: str) -> Markup:
@@ -109,14 +107,14 @@ def _members(report: Report) -> Markup:
         return tag("p", "Nodes: ", ", ".join(member.name for member in report.members), ".", class_="remark")
     rows = [
         [
-            tag("b", one.name),
-            tag("span", one.state, class_=f"state {'good' if one.state == 'ACTIVE' else 'bad'}"),
-            one.address,
-            str(one.incarnation) if one.incarnation else "",
-            plural(one.shards, "shard"),
-            ", ".join(map(str, one.leads)) or "none",
+            tag("b", member.name),
+            tag("span", member.state, class_=f"state {'good' if member.state == 'ACTIVE' else 'bad'}"),
+            member.address,
+            str(member.incarnation) if member.incarnation else "",
+            plural(member.shards, "shard"),
+            ", ".join(map(str, member.leads)) or "none",
         ]
-        for one in report.members
+        for member in report.members
     ]
-    headers = ["node", "state", "address", "incarnation", "holds", "leads shards"]
+    headers = ["node", "state", "address", "incarnation", "hosts", "leads shards"]
     return table(headers, rows, caption="Nodes", class_="members")

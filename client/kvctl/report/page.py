@@ -1,7 +1,7 @@
-"""The page: one file that needs nothing else.
+"""Assembles the report's sections into one self-contained HTML document.
 
-Owns the document around the sections. Invariant: it can load nothing and runs only its own script, whose hash the policy in
-its head names; text that slipped through as markup could not run.
+Invariant: the Content Security Policy blocks all external resources and allows only the page's own script,
+identified by its hash. Data that escaped as markup therefore cannot run code.
 """
 
 from __future__ import annotations
@@ -30,14 +30,17 @@ PARTS = (
     ("outcomes", "Outcomes"),
     ("about", "About"),
 )
-"""Ids of sections and what the navigation calls them."""
+"""The id and the navigation label of each section."""
 
 
 def page(report: Report) -> str:
-    """The whole document."""
-    style = Markup(palette.css() + _own("style.css"))
-    script = Markup(_own("script.js"))
-    policy = f"default-src 'none'; style-src {_hash(style)}; script-src {_hash(script)}; base-uri 'none'; form-action 'none'"
+    """Render the report as an HTML document."""
+    style = Markup(palette.css() + _read_asset("style.css"))
+    script = Markup(_read_asset("script.js"))
+    policy = (
+        f"default-src 'none'; style-src {_hash(style)}; script-src {_hash(script)}; "
+        "base-uri 'none'; form-action 'none'"
+    )
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
@@ -48,7 +51,7 @@ def page(report: Report) -> str:
         tag("title", _title(report)),
         tag("style", style),
     )
-    links = (tag("a", words, href=f"#{id_}") for id_, words in PARTS)
+    links = (tag("a", label, href=f"#{id_}") for id_, label in PARTS)
     body = tag(
         "body",
         tag("a", "Skip to the content", href="#latency", class_="skip"),
@@ -73,10 +76,10 @@ def _title(report: Report) -> str:
     return f"kvnode report: {report.cluster_id[:8]}" if report.cluster_id else "kvnode report"
 
 
-def _own(name: str) -> str:
+def _read_asset(name: str) -> str:
     return files("kvctl.report").joinpath(name).read_text(encoding="utf-8")
 
 
 def _hash(content: str) -> str:
-    """As a content security policy names an inline element."""
+    """Return the Content Security Policy hash source for an inline element."""
     return f"'sha256-{base64.b64encode(hashlib.sha256(content.encode()).digest()).decode()}'"

@@ -1,7 +1,7 @@
-"""The colours, and what each means, everywhere on the page.
+"""Defines the report's colours for stages, operations and nodes, in a light and a dark theme.
 
-Owns the one colour of each stage and each operation, in light and dark, and their words. Hues are those of Okabe and Ito's set,
-which people with any kind of colour vision tell apart; stages of one kind of work share a hue and differ in lightness.
+The hues come from the colour-blind-safe palette of Okabe and Ito. Related stages share a hue and differ in
+lightness.
 """
 
 from __future__ import annotations
@@ -13,49 +13,47 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """A colour and a meaning."""
+    """A colour in both themes, with a description of what it stands for."""
 
     light: str
-    """On a light ground."""
+    """The colour on a light background."""
     dark: str
-    """On a dark one."""
+    """The colour on a dark background."""
     words: str = ""
 
 
 STAGES: Mapping[str, Look] = {
     "application": Look("#c3c9d3", "#545d6b", "the application's own work"),
-    "client": Look("#aab2bf", "#6b7585", "in the client, in no stage"),
-    "client.discover": Look(
-        "#d9dee6", "#48505c", "a client's first request waits for the map of the cluster"
-    ),
+    "client": Look("#aab2bf", "#6b7585", "in the client, outside any stage"),
+    "client.discover": Look("#d9dee6", "#48505c", "the client's first request discovers the topology"),
     "client.queue": Look("#8791a1", "#8b95a5", "waiting in the client for a free slot"),
-    "client.call": Look("#6a7587", "#a7b0bd", "from leaving the client to the answer"),
-    "client.resume": Look("#4f6d94", "#7e9cc4", "the answer is here, and the caller's turn has not come"),
-    "client.backoff": Look("#434d5e", "#d0d6de", "pausing before another attempt"),
-    "network": Look("#56b4e9", "#56b4e9", "on the way between two processes"),
+    "client.call": Look("#6a7587", "#a7b0bd", "from sending the request to receiving the response"),
+    "client.resume": Look("#4f6d94", "#7e9cc4", "the response has arrived, but the caller has not resumed"),
+    "client.backoff": Look("#434d5e", "#d0d6de", "backing off before a retry"),
+    "network": Look("#56b4e9", "#56b4e9", "on the network between two processes"),
     "batch": Look("#a9d8f4", "#2f7ba8", "waiting for other operations of the same batch"),
-    "admission": Look("#cdbd9b", "#8d7d5b", "checked and routed"),
-    "server": Look("#e0d6c2", "#5f553f", "on a node, in no stage"),
-    "forward": Look("#a08f6a", "#a5946f", "another node serves it"),
-    "operations": Look("#b9a67d", "#77694c", "a batch's operations run"),
-    "leader_wait": Look("#a31621", "#e4545c", "no leader is known"),
-    "lock_wait": Look("#e07a5f", "#f09a82", "a transaction holds the key"),
-    "read_index": Look("#009e73", "#1fb98c", "a quorum confirms what may be read"),
-    "session_wait": Look("#7fcdb0", "#0d6b50", "until this replica has what the session saw"),
-    "wal_queue": Look("#f2d45c", "#f2d45c", "an earlier write of the log is under way"),
-    "wal_write": Look("#e69f00", "#e69f00", "writing the log; its fsync, too, unless told apart"),
-    "fsync": Look("#b35c00", "#c2701c", "until the log is on the disk"),
-    "quorum": Look("#0072b2", "#2f93d1", "durable here; waiting for followers"),
+    "admission": Look("#cdbd9b", "#8d7d5b", "validating and routing the request"),
+    "server": Look("#e0d6c2", "#5f553f", "on a node, outside any stage"),
+    "forward": Look("#a08f6a", "#a5946f", "forwarded to another node"),
+    "batch_ops": Look("#b9a67d", "#77694c", "running a batch's operations"),
+    "leader_wait": Look("#a31621", "#e4545c", "waiting for a leader"),
+    "lock_wait": Look("#e07a5f", "#f09a82", "waiting for a transaction's lock on the key"),
+    "read_index": Look("#009e73", "#1fb98c", "confirming the read index with a quorum"),
+    "session_wait": Look("#7fcdb0", "#0d6b50", "waiting for the replica to catch up with the session"),
+    "wal_queue": Look("#f2d45c", "#f2d45c", "waiting for an earlier WAL write"),
+    "wal_write": Look("#e69f00", "#e69f00", "writing the WAL, including fsync unless shown separately"),
+    "fsync": Look("#b35c00", "#c2701c", "syncing the WAL to disk"),
+    "quorum": Look("#0072b2", "#2f93d1", "durable on the leader, waiting for followers"),
     "append": Look("#86a8dc", "#a9c4f0", "a follower's own work"),
     "apply": Look("#7a5ea8", "#a48bd0", "from committed to applied"),
-    "acks": Look("#00614a", "#5fd0ac", "other replicas acknowledge an eventual write"),
-    "prepare": Look("#e3a9ca", "#8a4470", "a transaction's votes"),
-    "decide": Look("#cc79a7", "#cc79a7", "a transaction's decision"),
-    "collect": Look("#94456f", "#edb3d3", "reading all shards of a transaction"),
-    "backoff": Look("#5e2a4b", "#f6d6e8", "pausing before the transaction was tried again"),
-    "reply": Look("#6f6244", "#e6dabb", "making the answer"),
+    "ack_wait": Look("#00614a", "#5fd0ac", "waiting for replicas to acknowledge an eventual write"),
+    "prepare": Look("#e3a9ca", "#8a4470", "collecting a transaction's votes"),
+    "decide": Look("#cc79a7", "#cc79a7", "committing a transaction's decision"),
+    "shard_reads": Look("#94456f", "#edb3d3", "reading from several shards"),
+    "backoff": Look("#5e2a4b", "#f6d6e8", "backing off before a transaction retry"),
+    "reply": Look("#6f6244", "#e6dabb", "building the response"),
 }
-"""In the order in which layers lie on each other."""
+"""The stages in stacking order."""
 REST = Look("#9aa0a6", "#7d848c", "all other stages")
 
 OPERATIONS: Mapping[str, Look] = {
@@ -67,60 +65,56 @@ OPERATIONS: Mapping[str, Look] = {
     "batch": Look("#5d6674", "#aab3c0"),
 }
 OPERATION = Look("#9aa0a6", "#7d848c")
-"""Any other."""
+"""The colour of all other operations."""
 DASHES: Mapping[str, str] = {"eventual": "2 4", "session": "8 4", "bounded": "10 3 2 3"}
-"""Of lines, by consistency; the others are solid."""
+"""The dash pattern of a line by consistency. Other consistencies get a solid line."""
 
 NODES = (
-    *(
-        Look("#bcd9ee", "#2b4d66"),
-        Look("#c4e3d2", "#2a5643"),
-        Look("#e5dbc3", "#574d34"),
-        Look("#dccfe8", "#483a5c"),
-    ),
-    *(
-        Look("#f1d3cb", "#653f36"),
-        Look("#d3dbe6", "#3e4856"),
-        Look("#cfe6e8", "#2d5457"),
-        Look("#efd6e4", "#5d3a4f"),
-    ),
+    Look("#bcd9ee", "#2b4d66"),
+    Look("#c4e3d2", "#2a5643"),
+    Look("#e5dbc3", "#574d34"),
+    Look("#dccfe8", "#483a5c"),
+    Look("#f1d3cb", "#653f36"),
+    Look("#d3dbe6", "#3e4856"),
+    Look("#cfe6e8", "#2d5457"),
+    Look("#efd6e4", "#5d3a4f"),
     Look("#e6e6b8", "#53532f"),
 )
-"""Grounds for the names of nodes that lead, in the order of their names."""
+"""The background colours of leaders on a shard's timeline, assigned in order of node name."""
 
 
 def stage_class(stage: str) -> str:
-    """The class of a stage's colour; one that nobody knows has that of all others."""
+    """Return the CSS class for a stage's colour. Unknown stages share one class."""
     return f"s-{re.sub('[^a-z]', '-', stage)}" if stage in STAGES else "s-rest"
 
 
 def operation_class(operation: str) -> str:
-    """The class of an operation's colour; "txn/prepare" is a part of "txn"."""
+    """Return the CSS class for an operation's colour. "txn/prepare" uses the colour of "txn"."""
     name = operation.partition("/")[0]
     return f"o-{name}" if name in OPERATIONS else "o-rest"
 
 
 def node_class(names: list[str], name: str) -> str:
-    """The class of a node's colour among `names`."""
+    """Return the CSS class for a node's colour, based on its position in `names`."""
     return f"n-{names.index(name) % len(NODES)}" if name in names else "n-rest"
 
 
 def stage_order(stage: str) -> tuple[int, str]:
-    """Where its layer lies; unknown ones on top."""
+    """Return a sort key for the stacking order. Unknown stages sort last."""
     return (list(STAGES).index(stage) if stage in STAGES else len(STAGES), stage)
 
 
 def css() -> str:
-    """A variable `--c` for each class, in light and dark; paper is light."""
-    light = "\n".join(f".{name}{{--c:{look.light}}}" for name, look in _classes())
-    dark = "\n".join(f".{name}{{--c:{look.dark}}}" for name, look in _classes())
+    """Return CSS that sets the variable `--c` for each class in both themes. Print uses the light theme."""
+    light = "\n".join(f".{name}{{--c:{style.light}}}" for name, style in _classes())
+    dark = "\n".join(f".{name}{{--c:{style.dark}}}" for name, style in _classes())
     return f"{light}\n@media screen and (prefers-color-scheme:dark){{\n{dark}\n}}\n"
 
 
 def _classes() -> Iterator[tuple[str, Look]]:
-    yield from ((stage_class(stage), look) for stage, look in STAGES.items())
+    yield from ((stage_class(stage), style) for stage, style in STAGES.items())
     yield "s-rest", REST
-    yield from ((operation_class(operation), look) for operation, look in OPERATIONS.items())
+    yield from ((operation_class(operation), style) for operation, style in OPERATIONS.items())
     yield "o-rest", OPERATION
-    yield from ((f"n-{place}", look) for place, look in enumerate(NODES))
+    yield from ((f"n-{position}", style) for position, style in enumerate(NODES))
     yield "n-rest", Look("#dddddd", "#444444")

@@ -1,7 +1,4 @@
-"""From values to places in a picture, and the values that an axis names.
-
-Owns the arithmetic of axes. Pure; places are shares of the axis, 0 to 1.
-"""
+"""Chart scales, which map values to positions from 0 to 1, and the choice of axis ticks."""
 
 from __future__ import annotations
 
@@ -20,36 +17,36 @@ TIME_STEPS_MS: Sequence[int] = (
     *(hours * HOUR_MS for hours in (1, 2, 3, 6, 12)),
     *(days * DAY_MS for days in (1, 2, 7, 14, 28)),
 )
-"""Intervals that people think in."""
+"""Round interval lengths for a time axis."""
 
 
 @dataclass(frozen=True, slots=True)
 class Linear:
-    """Equal differences are equally long."""
+    """A linear scale."""
 
     low: float
     high: float
 
     def share(self, value: float) -> float:
-        """Where a value is; outside of the axis, its nearer end. Of an axis without length, the beginning."""
-        return _within((value - self.low) / (self.high - self.low)) if self.high > self.low else 0.0
+        """Return the position of `value`, clamped to the axis. An axis of zero length returns 0."""
+        return _clamp((value - self.low) / (self.high - self.low)) if self.high > self.low else 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """Equal ratios are equally long; for values above 0."""
+    """A logarithmic scale for positive values."""
 
     low: float
     high: float
 
     def share(self, value: float) -> float:
-        """Where a value is; outside of the axis, its nearer end."""
+        """Return the position of `value`, clamped to the axis."""
         if value <= self.low or self.high <= self.low:
             return 0.0
-        return _within(math.log(value / self.low) / math.log(self.high / self.low))
+        return _clamp(math.log(value / self.low) / math.log(self.high / self.low))
 
     def ticks(self) -> list[float]:
-        """The powers of ten on it; where they are few, twice and five times them, too."""
+        """Return the powers of ten on the axis, plus their multiples by 2 and 5 if the axis is short."""
         first = math.floor(math.log10(self.low))
         last = math.ceil(math.log10(self.high))
         steps = (1,) if self.high / self.low > 1000 else (1, 2, 5)
@@ -59,23 +56,23 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class Nines:
-    """For percentiles: each further nine (90, 99, 99.9) is as long as the one before."""
+    """A percentile scale on which each additional nine (90, 99, 99.9) takes the same distance."""
 
     nines: float
-    """How many: where the axis ends."""
+    """The number of nines at the end of the axis."""
 
     def share(self, percent: float) -> float:
-        """Where a percentile is."""
+        """Return the position of a percentile."""
         left = 1 - percent / 100
-        return 1.0 if left <= 10**-self.nines else _within(-math.log10(left) / self.nines)
+        return 1.0 if left <= 10**-self.nines else _clamp(-math.log10(left) / self.nines)
 
 
-def _within(share: float) -> float:
+def _clamp(share: float) -> float:
     return min(max(share, 0.0), 1.0)
 
 
 def round_up(value: float, steps: Sequence[float] = (1, 2, 5)) -> float:
-    """The least number of these, times a power of ten, that is not below `value`; 1 of what is not above 0."""
+    """Round `value` up to one of `steps` times a power of ten. Return 1 if `value` is not positive."""
     if value <= 0:
         return 1.0
     unit = 10.0 ** math.floor(math.log10(value))
@@ -83,23 +80,23 @@ def round_up(value: float, steps: Sequence[float] = (1, 2, 5)) -> float:
 
 
 def ticks(high: float, about: int = 4) -> list[float]:
-    """From 0 to at least `high`, in round steps."""
+    """Return evenly spaced round values from 0 to at least `high`."""
     step = round_up(high / about)
-    return [step * place for place in range(max(1, math.ceil(high / step - 1e-9)) + 1)]
+    return [step * position for position in range(max(1, math.ceil(high / step - 1e-9)) + 1)]
 
 
 def log_around(low: float, high: float) -> Log:
-    """The axis around two values above 0: from 1, 2 or 5 times a power of ten to another, at least a decade."""
+    """Return a logarithmic scale with round ends that covers two positive values and at least one decade."""
     first = 1 / round_up(1 / low)
     return Log(first, max(round_up(high), 10 * first))
 
 
 def time_step_ms(span_ms: float, intervals_max: int) -> int:
-    """The least round interval of which no more than so many cover a span of time."""
+    """Return the shortest round step that divides `span_ms` into at most `intervals_max` intervals."""
     return next((step for step in TIME_STEPS_MS if span_ms / step <= intervals_max), TIME_STEPS_MS[-1])
 
 
 def time_ticks(from_ms: int, to_ms: int, about: int = 6) -> list[int]:
-    """Round moments within a window, both ends included."""
+    """Return round times within a window, including both ends."""
     step = time_step_ms(max(to_ms - from_ms, 1), about)
     return list(range(-(-from_ms // step) * step, to_ms + 1, step))

@@ -1,12 +1,12 @@
-// What the page does when touched: hints at the pointer, one panel of stages at a time, expanding. It reads the page and loads
-// nothing; what it shows goes through textContent.
+// Makes the report interactive: tooltips, tabs and expandable cards. The script loads nothing, and it inserts
+// data only as text, never as HTML.
 "use strict";
 (() => {
   const all = (selector, root = document) => [...root.querySelectorAll(selector)];
   const hint = document.getElementById("tip");
   document.body.classList.add("ready");
 
-  // Hints: lines of data-tip, each "class, name, value" with tabs between; the first is the title.
+  // Tooltips. The first line of data-tip is the title. The others hold a tab-separated class, name and value.
   function show(element, x, y) {
     const [title, ...lines] = element.dataset.tip.split("\n");
     const heading = document.createElement("b");
@@ -35,16 +35,16 @@
     return row;
   }
 
-  const told = (event) => event.target instanceof Element && event.target.closest("[data-tip]");
+  const tipTarget = (event) => event.target instanceof Element && event.target.closest("[data-tip]");
   document.addEventListener("pointermove", (event) => {
-    const element = told(event);
+    const element = tipTarget(event);
     if (element) show(element, event.clientX, event.clientY);
     else if (!hint.dataset.held) hint.hidden = true;
   });
   document.addEventListener("pointerleave", () => { hint.hidden = true; });
   addEventListener("scroll", () => { hint.hidden = true; }, { passive: true });
 
-  // A chart that has the focus: arrow keys go from place to place.
+  // In a focused chart, the arrow keys move between the tooltips.
   for (const plot of all(".plot[tabindex]")) {
     const places = all(".hit", plot);
     let at = -1;
@@ -68,16 +68,20 @@
     plot.addEventListener("blur", () => { leave(); at = -1; });
   }
 
-  // A kind of request under the pointer in a legend: the other lines step back.
+  // Hovering over a legend entry dims the other lines.
   function single(name) {
-    for (const path of all("path[data-series]")) path.classList.toggle("dim", name !== null && path.dataset.series !== name);
+    for (const path of all("path[data-series]")) {
+      path.classList.toggle("dim", name !== null && path.dataset.series !== name);
+    }
   }
   for (const entry of all("li[data-series]")) {
-    for (const begin of ["pointerenter", "focus"]) entry.addEventListener(begin, () => single(entry.dataset.series));
+    for (const begin of ["pointerenter", "focus"]) {
+      entry.addEventListener(begin, () => single(entry.dataset.series));
+    }
     for (const end of ["pointerleave", "blur"]) entry.addEventListener(end, () => single(null));
   }
 
-  // Panels.
+  // Tabs.
   for (const group of all(".tabs")) {
     const tabs = all("[role=tab]", group);
     const select = (chosen) => {
@@ -101,7 +105,7 @@
     if (tabs.length) select(tabs[0]);
   }
 
-  // Expanding all, and for paper.
+  // The "Expand all" button. The first few cards are also expanded for printing.
   for (const button of all("[data-expand]")) {
     const cards = all("details", document.getElementById(button.dataset.expand));
     button.addEventListener("click", () => {
@@ -117,7 +121,7 @@
   });
   addEventListener("afterprint", () => { for (const card of opened) card.open = false; });
 
-  // Where the reader is.
+  // Highlight the visible section in the navigation bar.
   const links = new Map(all("nav a").map((link) => [link.hash.slice(1), link]));
   const seen = new IntersectionObserver((entries) => {
     for (const entry of entries) {

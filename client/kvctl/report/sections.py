@@ -1,18 +1,15 @@
-"""What all sections of the page have in common.
-
-Owns a section's frame, its remarks, and the words for what is not known.
-"""
+"""HTML building blocks shared by the report's sections."""
 
 from __future__ import annotations
 
 import re
 
-from kvctl.report.format import moment
+from kvctl.cli.format import time_text
 from kvctl.report.markup import Markup, tag
 
 
 def section(id_: str, title: str, lead: str, *children: str) -> Markup:
-    """A part of the page with a heading, which the navigation leads to, and a first paragraph."""
+    """Render a section with a heading and an optional lead paragraph. `id_` is its navigation anchor."""
     heading = f"{id_}-heading"
     return tag(
         "section",
@@ -24,21 +21,21 @@ def section(id_: str, title: str, lead: str, *children: str) -> Markup:
     )
 
 
-def missing(words: str) -> Markup:
-    """What is not known, and why."""
-    return tag("p", words, class_="none")
+def missing(message: str) -> Markup:
+    """Render a paragraph that explains why data is missing."""
+    return tag("p", message, class_="none")
 
 
 def prose(sentence: str) -> str:
-    """A sentence whose numbers stay with their units at the end of a line."""
+    """Insert non-breaking spaces between numbers and their units."""
     return re.sub(r"(\d) (ms|s|min|h|d|%)(?!\w)", "\\1\u00a0\\2", sentence)
 
 
 def at(unix_ms: int) -> Markup:
-    """A moment."""
-    return tag("time", moment(unix_ms), datetime=moment(unix_ms))
+    """Render a timestamp as a <time> element."""
+    return tag("time", time_text(unix_ms), datetime=time_text(unix_ms))
 
 
 def chip(class_: str) -> Markup:
-    """A spot of a colour, before what has it."""
+    """Render a small colour sample for a legend or a table row."""
     return tag("span", class_=f"chip {class_}", aria_hidden="true")

@@ -1,7 +1,4 @@
-"""Section: the slowest requests, each with its explanation and its waterfall.
-
-Owns its look.
-"""
+"""Renders the report's "Slowest requests" section, with an explanation and a waterfall for each request."""
 
 from __future__ import annotations
 
@@ -17,40 +14,40 @@ from kvctl.traces.format import duration_words
 from kvctl.traces.waterfall import Row
 
 QUARTERS = (1, 1.2, 1.6, 2, 2.4, 3.2, 4, 6, 8)
-"""Lengths, times a power of ten, of which a quarter is a round number."""
-WHOLE = ("client", "server", "application")
-"""What is drawn thin: the stages within have the time."""
+"""Axis lengths, to be multiplied by a power of ten, whose quarters are round numbers."""
+ENCLOSING = ("client", "server", "application")
+"""Spans that enclose stages. They are drawn thin, because their stages account for the time."""
 DEPTH_MAX = 12
-"""Nested deeper, rows are not indented further."""
+"""Rows nested deeper than this are not indented further."""
 
 
 def slowest_section(report: Report) -> Markup:
-    """One to expand for each."""
+    """Render an expandable card for each slow request."""
     if not report.slowest:
-        return section("slowest", "Slowest requests", "", missing(_why(report)))
+        return section("slowest", "Slowest requests", "", missing(_missing_reason(report)))
     lead = (
-        "The slowest of all that left spans, and of each kind the slowest few. The bar is the critical path: what the request "
-        "waited for, moment by moment. Expand one for its waterfall."
+        "The slowest traced requests overall, and the slowest few of each kind. Each bar shows the critical "
+        "path, which is what the request waited for. Expand a request to see its waterfall."
     )
     first = report.slowest[: report.slowest_of_all]
     rest: dict[str, list[Slow]] = {}
-    for one in report.slowest[report.slowest_of_all :]:
-        rest.setdefault(f"{one.request.operation} {one.request.consistency}", []).append(one)
+    for slow in report.slowest[report.slowest_of_all :]:
+        rest.setdefault(f"{slow.request.operation} {slow.request.consistency}", []).append(slow)
     return section(
         "slowest",
         "Slowest requests",
         lead,
         _legend(report.slowest),
         tag("button", "Expand all", type="button", class_="expand", data_expand="slowest"),
-        _cards(first, 1),
-        *(join([tag("h3", f"Slowest {kind}"), _cards(ones, 1)]) for kind, ones in rest.items()),
+        _cards(first),
+        *(join([tag("h3", f"Slowest {kind}"), _cards(requests)]) for kind, requests in rest.items()),
     )
 
 
 def _legend(slowest: Iterable[Slow]) -> Markup:
-    """The stages that are anywhere in the bars."""
+    """Render a legend of the stages that occur in any bar."""
     stages = {
-        part.stage for one in slowest for part in one.parts if palette.stage_class(part.stage) != "s-rest"
+        part.stage for slow in slowest for part in slow.parts if palette.stage_class(part.stage) != "s-rest"
     }
     entries = (
         tag("li", chip(palette.stage_class(stage)), stage)
@@ -59,27 +56,28 @@ def _legend(slowest: Iterable[Slow]) -> Markup:
     return tag("ul", *entries, class_="legend")
 
 
-def _cards(ones: Sequence[Slow], first: int) -> Markup:
-    """On one scale."""
-    longest = max(one.request.duration_ns for one in ones)
-    return join(_card(one, place, longest) for place, one in enumerate(ones, first))
+def _cards(requests: Sequence[Slow]) -> Markup:
+    """Render numbered cards whose bars share one scale."""
+    longest = max(slow.request.duration_ns for slow in requests)
+    return join(_card(slow, position, longest) for position, slow in enumerate(requests, 1))
 
 
-def _why(report: Report) -> str:
+def _missing_reason(report: Report) -> str:
     return (
-        "No request left spans. Nodes keep those that are sampled (tracing.sample_ratio), slow or failed, since their start."
+        "No requests were traced. Nodes keep only requests that were sampled (tracing.sample_ratio), slow or "
+        "failed, and lose them on restart."
         if report.sources.asked
-        else "No request is in these files."
+        else "The trace files contain no requests."
     )
 
 
-def _card(slow: Slow, place: int, longest_ns: int) -> Markup:
+def _card(slow: Slow, position: int, longest_ns: int) -> Markup:
     request = slow.request
     where = " · ".join(
         filter(None, (request.node, "" if request.shard is None else f"shard {request.shard}"))
     )
     facts = [
-        tag("span", str(place), class_="rank"),
+        tag("span", str(position), class_="rank"),
         tag("span", tag("b", request.operation), f" {request.consistency}", class_="what"),
         tag("span", where, class_="where"),
         at(request.start_ns // 1_000_000),
@@ -96,7 +94,7 @@ def _card(slow: Slow, place: int, longest_ns: int) -> Markup:
 
 
 def _path(slow: Slow, longest_ns: int) -> Markup:
-    """What it waited for, on the scale of the slowest of all."""
+    """Render the critical path as a stacked bar, scaled so that `longest_ns` fills the width."""
     ranked = sorted(slow.parts.items(), key=lambda item: (palette.stage_order(item[0].stage), item[0].where))
     parts = [
         (
@@ -106,7 +104,7 @@ def _path(slow: Slow, longest_ns: int) -> Markup:
         )
         for part, ns in ranked
     ]
-    return charts.composition(parts, "What it waited for")
+    return charts.composition(parts, "Critical path")
 
 
 def _waterfall(slow: Slow) -> Markup:
@@ -117,26 +115,26 @@ def _waterfall(slow: Slow) -> Markup:
         tag("th", "span", scope="col"),
         tag("th", "node", scope="col"),
         tag("th", "time", scope="col", class_="num"),
-        tag("th", charts.axis(marks), scope="col", class_="bars", aria_label="when"),
+        tag("th", charts.axis(marks), scope="col", class_="bars", aria_label="timeline"),
     )
     body = tag(
         "tbody",
         *(_row(row, whole_ns, on_path) for row, on_path in zip(slow.rows, _on_path(slow.rows), strict=True)),
     )
-    made = tag("table", tag("thead", head), body, class_="waterfall")
-    return tag("div", made, tag("p", join(_remarks(slow), " "), class_="remark"), class_="opened")
+    table = tag("table", tag("thead", head), body, class_="waterfall")
+    return tag("div", table, tag("p", join(_remarks(slow), " "), class_="remark"), class_="opened")
 
 
 def _on_path(rows: Sequence[Row]) -> list[bool]:
-    """Whether the request waited for a row, or for something in it."""
+    """Return, for each row, whether it or one of its descendants is on the critical path."""
     found = [row.critical_ns > 0 for row in rows]
-    above: list[int] = []
-    for place, row in enumerate(rows):
-        del above[row.depth :]
-        if found[place]:
-            for one in above:
-                found[one] = True
-        above.append(place)
+    ancestors: list[int] = []
+    for position, row in enumerate(rows):
+        del ancestors[row.depth :]
+        if found[position]:
+            for ancestor in ancestors:
+                found[ancestor] = True
+        ancestors.append(position)
     return found
 
 
@@ -146,9 +144,9 @@ def _row(row: Row, whole_ns: int, on_path: bool) -> Markup:
         f"d{min(row.depth, DEPTH_MAX)}",
         "" if on_path else "off",
         "made" if row.derived else "",
-        "whole" if _stage(row) in WHOLE else "",
+        "whole" if _stage(row) in ENCLOSING else "",
     )
-    beside = "∥ " if row.concurrent else ""
+    marker = "∥ " if row.concurrent else ""
     error = [" ", tag("i", row.error, class_="bad")] if row.error else []
     bar = tag(
         "rect",
@@ -158,7 +156,7 @@ def _row(row: Row, whole_ns: int, on_path: bool) -> Markup:
     )
     return tag(
         "tr",
-        tag("td", f"{beside}{name}", *error),
+        tag("td", f"{marker}{name}", *error),
         tag("td", row.where),
         tag("td", duration_words(row.duration_ns)),
         tag("td", tag("svg", bar)),
@@ -167,7 +165,7 @@ def _row(row: Row, whole_ns: int, on_path: bool) -> Markup:
 
 
 def _stage(row: Row) -> str:
-    """Whose colour it has; whole operations have that of what they do themselves."""
+    """Return the stage whose colour the row gets. Whole operations use "client" or "server"."""
     name = row.name.removeprefix("kvnode.")
     if name in palette.STAGES:
         return name
@@ -176,6 +174,7 @@ def _stage(row: Row) -> str:
 
 def _remarks(slow: Slow) -> Iterator[str]:
     if slow.left_out:
-        yield f"{plural(slow.left_out, 'more span')}, for which it waited least, are not drawn."
-    yield "Pale: beside the critical path. Italic: derived from other spans. ∥: its parent went on meanwhile. Trace"
+        yield f"{plural(slow.left_out, 'more span')} with the least impact are not drawn."
+    yield "Pale: not on the critical path. Italic: derived from other spans."
+    yield "∥: concurrent with its parent. Trace"
     yield tag("code", slow.request.trace_id)

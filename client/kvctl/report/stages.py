@@ -1,7 +1,4 @@
-"""Section: what requests waited for, over time and in all.
-
-Owns its look: a panel a kind of request, of which the script shows one.
-"""
+"""Renders the report's "Stages" section, with one tab for each kind of request."""
 
 from __future__ import annotations
 
@@ -22,27 +19,26 @@ KINDS_MAX = 12
 
 
 def stages_section(report: Report) -> Markup:
-    """A panel a kind."""
     kinds = _kinds(report)
     if not kinds:
         return section("stages", "Stages", "", missing(nothing_known(report)))
     lead = (
-        "What requests waited for. Over time: the mean of those that left spans, along their critical paths over all nodes. "
-        + _of_which(report)
+        "Where requests spent their time. The charts show the mean critical path of traced requests, across "
+        "all nodes. " + _table_source(report)
     )
     tabs = [
         tag(
             "button",
             kind.words,
             role="tab",
-            id=f"tab-{at}",
-            aria_controls=f"panel-{at}",
+            id=f"tab-{position}",
+            aria_controls=f"panel-{position}",
             type="button",
             aria_selected="false",
         )
-        for at, kind in enumerate(kinds)
+        for position, kind in enumerate(kinds)
     ]
-    panels = [_panel(report, kind, at) for at, kind in enumerate(kinds)]
+    panels = [_panel(report, kind, position) for position, kind in enumerate(kinds)]
     return section(
         "stages",
         "Stages",
@@ -51,27 +47,25 @@ def stages_section(report: Report) -> Markup:
     )
 
 
-def _of_which(report: Report) -> str:
+def _table_source(report: Report) -> str:
     if report.latency is None or report.latency.since_ms is None:
-        return "In the table: their stages as each process measured them."
-    return "In the table: the stages of all requests, as nodes measured them."
+        return "The tables show their stages as measured by each process."
+    return "The tables show the stages of all requests as measured by the nodes."
 
 
 def _kinds(report: Report) -> list[Kind]:
-    """Each in the nodes' view, whoever saw it: a panel shows both views."""
+    """Return the kinds that get a tab. Client-side and server-side measurements share one tab."""
     known = [*(report.latency.distributions if report.latency else ()), *report.over_time]
     return list(dict.fromkeys(kind._replace(by_client=False) for kind in known))[:KINDS_MAX]
 
 
-def _panel(report: Report, kind: Kind, at: int) -> Markup:
+def _panel(report: Report, kind: Kind, position: int) -> Markup:
     views = (kind._replace(by_client=True), kind)
-    pictures = [
+    figures_over_time = [
         _over_time(report, view, report.over_time[view]) for view in views if view in report.over_time
     ]
-    if not pictures:
-        pictures = [
-            missing(f"No trace of {kind.words} is known, so that there is nothing to show over time.")
-        ]
+    if not figures_over_time:
+        figures_over_time = [missing(f"There are no traces of {kind.words}, so no chart is shown.")]
     tables = [
         _table(report.latency, view)
         for view in views
@@ -80,11 +74,11 @@ def _panel(report: Report, kind: Kind, at: int) -> Markup:
     return tag(
         "div",
         tag("h3", kind.words),
-        *pictures,
+        *figures_over_time,
         *tables,
         role="tabpanel",
-        id=f"panel-{at}",
-        aria_labelledby=f"tab-{at}",
+        id=f"panel-{position}",
+        aria_labelledby=f"tab-{position}",
     )
 
 
@@ -96,7 +90,7 @@ def _over_time(report: Report, kind: Kind, found: OverTime) -> Markup:
         legend,
         charts.stages_chart(found, kind.words, events_strip(report.availability, found.from_ms, found.to_ms)),
         charts.requests_strip(found),
-        tag("figcaption", _kept(kind, found)),
+        tag("figcaption", _caption(kind, found)),
     )
 
 
@@ -104,15 +98,18 @@ def _entry(stage: str) -> Markup:
     return tag("li", chip(palette.stage_class(stage)), stage or "other stages")
 
 
-def _kept(kind: Kind, found: OverTime) -> str:
-    whole = sum(found.kept.values())
-    unknown = "sampled by the client alone" if kind.by_client else "for a reason not known"
-    ranked = sorted(found.kept.items(), key=lambda one: -one[1])
-    named = ", ".join(f"{count(number)} {why or unknown}" for why, number in ranked)
-    leaning = any(why in found.kept for why in ("slow", "failed", "superseded"))
-    why = " Slow and failed ones are always kept: the mean of all requests is lower." if leaning else ""
-    view = "as clients saw them" if kind.by_client else "as nodes saw them"
-    return f"{plural(whole, 'request')} that left spans, {view}: {named}.{why} Below: how many began in each interval."
+def _caption(kind: Kind, found: OverTime) -> str:
+    total = sum(found.sampled_by.values())
+    unknown = "sampled by the client alone" if kind.by_client else "for an unknown reason"
+    ranked = sorted(found.sampled_by.items(), key=lambda item: -item[1])
+    named = ", ".join(f"{count(number)} {reason or unknown}" for reason, number in ranked)
+    skewed = any(reason in found.sampled_by for reason in ("slow", "failed", "superseded"))
+    caveat = " Slow and failed requests are always traced, so the true mean is lower." if skewed else ""
+    view = "seen by clients" if kind.by_client else "seen by nodes"
+    return (
+        f"{plural(total, 'traced request')}, {view}: {named}.{caveat} "
+        "The lower chart shows how many started in each interval."
+    )
 
 
 def _table(found: Latency, kind: Kind) -> Markup:
@@ -131,10 +128,10 @@ def _table(found: Latency, kind: Kind) -> Markup:
 def _rows(rows: Sequence[StageRow], whole: Histogram) -> Iterator[list[str]]:
     for row in rows:
         share = row.summary.average * row.summary.count / whole.sum_us if whole.sum_us else 0.0
-        look = palette.STAGES.get(row.stage, palette.REST)
+        style = palette.STAGES.get(row.stage, palette.REST)
         class_ = palette.stage_class(row.stage)
         yield [
-            join([chip(class_), tag("span", row.stage, class_="stage"), tag("small", look.words)]),
+            join([chip(class_), tag("span", row.stage, class_="stage"), tag("small", style.words)]),
             share_text(share),
             charts.share_bar(share, class_),
             count(row.summary.count),

@@ -1,7 +1,4 @@
-"""Tables of the page.
-
-Owns their form: a caption, columns of text or numbers, and a box that scrolls by itself where the window is narrow.
-"""
+"""Renders HTML tables that scroll horizontally in narrow windows."""
 
 from __future__ import annotations
 
@@ -20,22 +17,30 @@ def table(
     numeric: str = "",
     class_: str = "",
 ) -> Markup:
-    """A table; `numeric` names the columns to align right, with "|" between. `caption` is for those who cannot see."""
+    """Render a table.
+
+    `numeric` lists the headers of right-aligned columns, separated by "|". `caption` is for screen readers.
+    """
     right = set(numeric.split("|"))
     classes = [NUMERIC if header in right else None for header in headers]
     head = tag(
         "tr",
-        *(tag("th", header, scope="col", class_=one) for header, one in zip(headers, classes, strict=True)),
+        *(
+            tag("th", header, scope="col", class_=cell_class)
+            for header, cell_class in zip(headers, classes, strict=True)
+        ),
     )
     body = [
-        tag("tr", *(tag("td", cell, class_=one) for cell, one in zip(row, classes, strict=True)))
+        tag(
+            "tr", *(tag("td", cell, class_=cell_class) for cell, cell_class in zip(row, classes, strict=True))
+        )
         for row in rows
     ]
-    made = tag(
+    element = tag(
         "table",
         tag("caption", caption, class_="unseen"),
         tag("thead", head),
         tag("tbody", *body),
         class_=class_ or None,
     )
-    return tag("div", made, class_="scroll", tabindex=0, role="region", aria_label=caption)
+    return tag("div", element, class_="scroll", tabindex=0, role="region", aria_label=caption)

@@ -1,7 +1,4 @@
-"""Lines of time: when something was there, and when not.
-
-Owns their geometry: shares of a window, as percentages. What is not known is empty. Pure.
-"""
+"""Renders availability timelines for nodes, shards and the cluster as SVG. Unknown periods stay blank."""
 
 from __future__ import annotations
 
@@ -16,102 +13,111 @@ from kvctl.availability.model import (
     ShardAvailability,
     SystemAvailability,
 )
+from kvctl.cli.format import time_text
 from kvctl.report import palette
-from kvctl.report.format import clock, moment, plural, span_text
+from kvctl.report.format import clock, plural, span_text
 from kvctl.report.markup import NOTHING, Markup, join, percent, tag, tip
 from kvctl.report.scales import Linear
 
 HEIGHT = 22
-STRIP = 10
+STRIP_HEIGHT = 10
 NAME_SHARE = 0.1
-"""Of the window: who leads longer is named on the line."""
+"""A leader's name is drawn if its leadership covers at least this fraction of the window."""
 CAUSES = {
-    "START": "the first leader after a start",
-    "NODE_FAILED": "the leader before had failed",
-    "TIMEOUT": "the leader before was not heard",
-    "TRANSFER": "handed over",
+    "START": "first election after a start",
+    "NODE_FAILED": "the previous leader failed",
+    "TIMEOUT": "the previous leader timed out",
+    "TRANSFER": "leadership transfer",
 }
 
 
 def node_line(node: NodeAvailability, window: Interval) -> Markup:
-    """Up, down (failed or by plan), recovering; a mark at each start."""
-    across = Linear(window.from_ms, window.to_ms)
+    """Render a node's uptime, outages and recoveries, with a marker at each start."""
+    scale = Linear(window.from_ms, window.to_ms)
     up = without(
-        node.observed, [outage.span for outage in sorted(node.outages, key=lambda outage: outage.span)]
+        node.observed,
+        [outage.interval for outage in sorted(node.outages, key=lambda outage: outage.interval)],
     )
-    drawn = [
-        *(_block(across, span, "up", tip(f"{node.name} up", [_when(span)])) for span in up),
+    shapes = [
+        *(_block(scale, interval, "up", tip(f"{node.name} up", [_when(interval)])) for interval in up),
         *(
-            _block(across, span, "recovering", tip(f"{node.name} recovering", [_when(span)]))
-            for span in node.recovering
+            _block(scale, interval, "recovering", tip(f"{node.name} recovering", [_when(interval)]))
+            for interval in node.recovering
         ),
-        *(_outage(across, outage, node.name) for outage in node.outages),
+        *(_outage(scale, outage, node.name) for outage in node.outages),
         *(
-            _mark(across, start, "start", tip(f"{node.name} started", [("", "", moment(start))]))
+            _mark(scale, start, "start", tip(f"{node.name} started", [("", "", time_text(start))]))
             for start in node.starts
         ),
     ]
-    return _line(drawn, f"{node.name}, {_sum(node.outages)}")
+    return _line(shapes, f"{node.name}, {_failure_summary(node.outages)}")
 
 
 def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> Markup:
-    """Who led it when; gaps are outages, marks are elections."""
-    across = Linear(window.from_ms, window.to_ms)
+    """Render a shard's leaders and outages, with a marker at each election."""
+    scale = Linear(window.from_ms, window.to_ms)
     name = f"shard {shard.shard}"
-    drawn = [
-        *(part for leader, span in shard.led for part in _led(across, leader, span, name, names)),
-        *(_outage(across, outage, name) for outage in shard.outages),
-        *(_election(across, election) for election in shard.elections),
+    shapes = [
+        *(
+            part
+            for leader, interval in shard.led
+            for part in _leadership(scale, leader, interval, name, names)
+        ),
+        *(_outage(scale, outage, name) for outage in shard.outages),
+        *(_election(scale, election) for election in shard.elections),
     ]
-    return _line(drawn, f"{name}, {_sum(shard.outages)}, {plural(len(shard.elections), 'election')}")
+    return _line(
+        shapes, f"{name}, {_failure_summary(shard.outages)}, {plural(len(shard.elections), 'election')}"
+    )
 
 
 def system_line(system: SystemAvailability, window: Interval) -> Markup:
-    """When all shards were there."""
-    across = Linear(window.from_ms, window.to_ms)
+    """Render the times at which all shards were available, and the outages in between."""
+    scale = Linear(window.from_ms, window.to_ms)
     up = without(
-        system.observed, [outage.span for outage in sorted(system.outages, key=lambda outage: outage.span)]
+        system.observed,
+        [outage.interval for outage in sorted(system.outages, key=lambda outage: outage.interval)],
     )
-    drawn = [
-        *(_block(across, span, "up", tip("all shards available", [_when(span)])) for span in up),
-        *(_outage(across, outage, "the system") for outage in system.outages),
+    shapes = [
+        *(_block(scale, interval, "up", tip("all shards available", [_when(interval)])) for interval in up),
+        *(_outage(scale, outage, "the system") for outage in system.outages),
     ]
-    return _line(drawn, f"all shards, {_sum(system.outages)}")
+    return _line(shapes, f"all shards, {_failure_summary(system.outages)}")
 
 
 def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup:
-    """Above a picture over time: when nodes were down, and elections; empty where nothing is known or nothing was."""
+    """Render node outages and elections as a strip above a chart, or nothing if there are none."""
     if found is None:
         return NOTHING
-    across = Linear(from_ms, to_ms)
+    scale = Linear(from_ms, to_ms)
     window = Interval(from_ms, to_ms)
-    drawn = [
-        _outage(across, outage, node.name)
+    shapes = [
+        _outage(scale, outage, node.name)
         for node in found.nodes
         for outage in node.outages
-        if outage.span.to_ms > window.from_ms and outage.span.from_ms < window.to_ms
+        if outage.interval.to_ms > window.from_ms and outage.interval.from_ms < window.to_ms
     ]
-    drawn += [
-        _election(across, election, STRIP / 2)
+    shapes += [
+        _election(scale, election, STRIP_HEIGHT / 2)
         for shard in found.shards
         for election in shard.elections
         if window.from_ms <= election.at_ms <= window.to_ms
     ]
-    if not drawn:
+    if not shapes:
         return NOTHING
-    label = "Above the picture: when nodes were down, and elections"
-    line = tag("svg", *drawn, class_="lane", height=STRIP, role="img", aria_label=label)
+    label = "Node outages and elections"
+    line = tag("svg", *shapes, class_="lane", height=STRIP_HEIGHT, role="img", aria_label=label)
     return tag("div", tag("span", "events"), line, class_="events")
 
 
-def _line(drawn: Iterable[str], label: str) -> Markup:
+def _line(shapes: Iterable[str], label: str) -> Markup:
     ground = tag("rect", class_="ground", x="0", y="3", width="100%", height=HEIGHT - 6)
-    return tag("svg", ground, join(drawn), class_="lane", height=HEIGHT, role="img", aria_label=label)
+    return tag("svg", ground, join(shapes), class_="lane", height=HEIGHT, role="img", aria_label=label)
 
 
-def _block(across: Linear, span: Interval, class_: str, words: str) -> Markup:
-    begin = across.share(span.from_ms)
-    end = across.share(span.to_ms)
+def _block(scale: Linear, interval: Interval, class_: str, tooltip: str) -> Markup:
+    begin = scale.share(interval.from_ms)
+    end = scale.share(interval.to_ms)
     return tag(
         "rect",
         class_=class_,
@@ -119,63 +125,67 @@ def _block(across: Linear, span: Interval, class_: str, words: str) -> Markup:
         width=percent(end - begin),
         y="3",
         height=HEIGHT - 6,
-        data_tip=words,
+        data_tip=tooltip,
     )
 
 
-def _outage(across: Linear, outage: Outage, name: str) -> Markup:
-    """However short, it is to be seen: its border has a width of its own."""
-    kind = "stopped by plan" if outage.planned else "down"
-    words = tip(f"{name} {kind}", [_when(outage.span), *([("", "", outage.why)] if outage.why else [])])
-    return _block(across, outage.span, "planned" if outage.planned else "failed", words)
+def _outage(scale: Linear, outage: Outage, name: str) -> Markup:
+    """Render an outage. Its border keeps it visible however short it is."""
+    kind = "planned outage" if outage.planned else "down"
+    tooltip = tip(
+        f"{name} {kind}", [_when(outage.interval), *([("", "", outage.reason)] if outage.reason else [])]
+    )
+    return _block(scale, outage.interval, "planned" if outage.planned else "failed", tooltip)
 
 
-def _led(across: Linear, leader: str, span: Interval, name: str, names: list[str]) -> Iterator[Markup]:
-    """The time of one leader, with its name if there is room."""
+def _leadership(
+    scale: Linear, leader: str, interval: Interval, name: str, names: list[str]
+) -> Iterator[Markup]:
+    """Render one leadership, labelled with the leader's name if there is room."""
     yield _block(
-        across, span, f"led {palette.node_class(names, leader)}", tip(f"{leader} led {name}", [_when(span)])
+        scale,
+        interval,
+        f"led {palette.node_class(names, leader)}",
+        tip(f"{leader} led {name}", [_when(interval)]),
     )
-    begin = across.share(span.from_ms)
-    end = across.share(span.to_ms)
+    begin = scale.share(interval.from_ms)
+    end = scale.share(interval.to_ms)
     if end - begin >= NAME_SHARE:
         yield tag("text", leader, x=percent((begin + end) / 2), y="15", text_anchor="middle", class_="name")
 
 
-def _election(across: Linear, election: Election, middle: float = HEIGHT / 2) -> Markup:
-    previous = f", before it {election.previous}" if election.previous else ""
+def _election(scale: Linear, election: Election, middle: float = HEIGHT / 2) -> Markup:
+    previous = f", previous leader {election.previous}" if election.previous else ""
     lines = [
-        ("", "", moment(election.at_ms)),
+        ("", "", time_text(election.at_ms)),
         ("", "", f"term {election.term}{previous}"),
         ("", "", CAUSES.get(election.cause, election.cause.lower())),
         ("", "", f"{span_text(election.leaderless_ms)} without a leader"),
     ]
-    words = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
+    tooltip = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
     return _mark(
-        across,
+        scale,
         election.at_ms,
         f"election {'calm' if election.cause in ('TRANSFER', 'START') else 'bad'}",
-        words,
+        tooltip,
         middle,
     )
 
 
-def _mark(across: Linear, at_ms: int, class_: str, words: str, middle: float = HEIGHT / 2) -> Markup:
-    """A diamond."""
+def _mark(scale: Linear, at_ms: int, class_: str, tooltip: str, middle: float = HEIGHT / 2) -> Markup:
+    """Render a diamond marker."""
     size = min(5.0, middle)
     shape = tag("path", d=f"M0 {-size:g}L{size:g} 0L0 {size:g}L{-size:g} 0z")
     return tag(
-        "svg", shape, class_=f"mark {class_}", x=percent(across.share(at_ms)), y=middle, data_tip=words
+        "svg", shape, class_=f"mark {class_}", x=percent(scale.share(at_ms)), y=middle, data_tip=tooltip
     )
 
 
-def _when(span: Interval) -> tuple[str, str, str]:
-    return "", f"{clock(span.from_ms)} – {clock(span.to_ms)}", span_text(span.ms)
+def _when(interval: Interval) -> tuple[str, str, str]:
+    return "", f"{clock(interval.from_ms)} – {clock(interval.to_ms)}", span_text(interval.ms)
 
 
-def _sum(outages: Iterable[Outage]) -> str:
+def _failure_summary(outages: Iterable[Outage]) -> str:
     failed = [outage for outage in outages if not outage.planned]
-    return (
-        f"{plural(len(failed), 'failure')}, {span_text(sum(outage.span.ms for outage in failed))} in all"
-        if failed
-        else "no failure"
-    )
+    total = span_text(sum(outage.interval.ms for outage in failed))
+    return f"{plural(len(failed), 'failure')}, {total} in total" if failed else "no failure"

@@ -1,6 +1,6 @@
-"""From spans to answers: where the time of a request went.
+"""Analyses traces to show where requests spent their time.
 
-`read` makes spans of files and live nodes, `store` keeps and queries them, `tree` makes a trace of spans, `critical_path` says
-which of them the request waited for, `explain` says it in a sentence. Depends on nothing of the server but the names of its
-spans and attributes.
+`read` loads spans from files or running nodes, and `store` makes them queryable. `tree` assembles the spans
+of a trace, `critical_path` finds those that the request waited for, and `explain` summarises the result in a
+sentence. The package depends on the server only through the names of spans and attributes.
 """

@@ -1,6 +1,7 @@
-"""What was behind it: facts in a trace, and in others that it has to do with, which a person would want to know.
+"""Finds likely causes of a request's latency, such as elections, disk stalls and hot keys.
 
-Owns which facts are told with which parts of the time. Each function looks for one kind. Pure.
+Each function looks for one kind of cause in the trace and its related spans. Most report it only if the
+explanation names a stage that the cause affects.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, LOG_BATCH
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace
 
-RECORDS_MANY = 64
-"""In a group commit: so many are worth a word."""
-_DISK = ("fsync", "wal_write", "wal_queue")
+LARGE_COMMIT_RECORDS_MIN = 64
+"""A group commit with at least this many records is mentioned as a cause."""
+_DISK_STAGES = ("fsync", "wal_write", "wal_queue")
 
 
 def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequence[Part]) -> Iterator[str]:
-    """Facts behind the parts of a request's time that are told of, the most important first."""
+    """Yield the causes behind `parts`, the parts that the explanation names, most important first."""
     nodes = list(request.walk())
     yield from _attempts(nodes)
     yield from _elections(trace.related, parts)
@@ -42,18 +43,18 @@ def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequenc
 def _attempts(nodes: Iterable[Node]) -> Iterator[str]:
     errors = Counter(node.span.error or "an error" for node in nodes if node.stage == "client.backoff")
     if errors:
-        yield f"it was tried again after {listed([f'{error} ({times(count)})' for error, count in sorted(errors.items())])}"
+        counts = [f"{error} ({times(count)})" for error, count in sorted(errors.items())]
+        yield f"it was retried after {listed(counts)}"
 
 
 def _hot_keys(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    """Which key others wanted too, and how many stood there when it came."""
+    """Yield each contended key, with the number of requests that were already waiting for it."""
     if any(part.stage == "lock_wait" for part in parts):
         found = {str(key): node.span for node in nodes if (key := node.span.attributes.get("kvnode.hot_key"))}
         for key, span in found.items():
             count = int(span.number("kvnode.hot_key.waiting"))
-            waited = (
-                f": {count:,} {'others' if count > 1 else 'other'} waited for it already" if count else ""
-            )
+            others = "others were" if count > 1 else "other was"
+            waited = f": {count:,} {others} already waiting for it" if count else ""
             yield f"key '{key}' was hot{waited}"
 
 
@@ -76,33 +77,38 @@ def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
 
 
 def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequence[Part]) -> Iterator[str]:
-    """Why a quorum waited for just this follower: of the longest such wait that is told of."""
+    """Explain why the quorum depended on a particular follower, for the longest quorum wait in `parts`."""
     nodes = list(nodes)
     waited = {id(step.node): step.self_ns for step in steps if step.part in parts}
-    told: list[tuple[int, Node, Node, Node]] = []
+    waits: list[tuple[int, Node, Node, Node]] = []
     for server in nodes:
         for quorum in server.children:
             for needed in quorum.children if quorum.stage == "quorum" else ():
                 ns = sum(waited.get(id(node), 0) for node in needed.walk())
-                told += [(ns, server, quorum, needed)] if ns else []
-    if not told:
+                waits += [(ns, server, quorum, needed)] if ns else []
+    if not waits:
         yield from _needed_leader(nodes, waited)
         return
-    _, server, quorum, needed = max(told, key=lambda one: one[0])
+    _, server, quorum, needed = max(waits, key=lambda wait: wait[0])
     failed = [
         name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != needed.where
     ]
     others = [child for child in server.children if child.stage == "append" and child.where != needed.where]
-    clearly = quorum.end_ns + needed.span.duration_ns // 10
-    later = [f"{one.where} ({duration_words(one.duration_ns)})" for one in others if one.end_ns > clearly]
+    threshold_ns = quorum.end_ns + needed.span.duration_ns // 10
+    later = [
+        f"{other.where} ({duration_words(other.duration_ns)})"
+        for other in others
+        if other.end_ns > threshold_ns
+    ]
     if failed:
         yield f"{_were(failed)} FAILED, so {needed.where} was needed for the quorum"
     elif later:
-        yield f"{needed.where} answered first ({duration_words(needed.span.duration_ns)}), before {listed(later)}"
+        took = duration_words(needed.span.duration_ns)
+        yield f"{needed.where} responded first ({took}), before {listed(later)}"
 
 
 def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator[str]:
-    """Why a leader's own disk was waited for: with others FAILED, followers alone are no majority."""
+    """Explain a wait for the leader's own disk: with nodes FAILED, the followers alone are no majority."""
     for server in nodes:
         failed = [
             name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != server.where
@@ -114,18 +120,18 @@ def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator
             for node in child.walk()
         ]
         if failed and any(id(node) in waited for node in own):
-            yield f"{_were(failed)} FAILED, so the disk of {server.where} itself was needed for the quorum"
+            yield f"{_were(failed)} FAILED, so the quorum needed the leader's own write on {server.where}"
             return
 
 
 def _failed_nodes(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    """Who could not answer, where it is not recorded who did."""
-    if any(part.stage in ("read_index", "quorum", "acks") for part in parts):
+    """Name the FAILED nodes if the request waited for peers, since the trace does not say which responded."""
+    if any(part.stage in ("read_index", "quorum", "ack_wait") for part in parts):
         failed = sorted(
             {str(name) for node in nodes for name in node.span.attributes.get("kvnode.nodes.failed") or ()}
         )
         if failed:
-            yield f"{_were(failed)} FAILED then"
+            yield f"{_were(failed)} FAILED at the time"
 
 
 def _were(names: Sequence[str]) -> str:
@@ -135,37 +141,41 @@ def _were(names: Sequence[str]) -> str:
 def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
     found: dict[str, list[int]] = defaultdict(list)
     for span in related:
-        if span.name == DISK_STALL and any(part.where == span.node and part.stage in _DISK for part in parts):
+        if span.name == DISK_STALL and any(
+            part.where == span.node and part.stage in _DISK_STAGES for part in parts
+        ):
             found[span.node].append(span.duration_ns)
     for node, stalls in found.items():
         often = f" {times(len(stalls))}," if len(stalls) > 1 else ""
-        yield f"the disk of {node} stalled{often} for {duration_words(sum(stalls))}{' in all' if often else ''}"
+        total = duration_words(sum(stalls)) + (" in total" if often else "")
+        yield f"the disk of {node} stalled{often} for {total}"
 
 
 def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    """What a write of the log waited behind."""
-    places = {part.where for part in parts if part.stage == "wal_queue"}
+    """Describe the longest group commit that the request's WAL write was queued behind."""
+    hosts = {part.where for part in parts if part.stage == "wal_queue"}
     own = {node.span.batch_id for node in nodes if node.stage == "wal_write"}
     before = [
-        span
-        for span in related
-        if span.name == LOG_BATCH and span.node in places and span.batch_id not in own
+        span for span in related if span.name == LOG_BATCH and span.node in hosts and span.batch_id not in own
     ]
     if before:
         longest = max(before, key=lambda span: (span.duration_ns, span.batch_id))
         records = int(longest.number("kvnode.batch.records"))
         fsync = duration_words(longest.number("kvnode.log.fsync_us") * 1000)
         took = duration_words(longest.duration_ns)
-        yield f"the group commit before it ({records:,} records) took {took}, {fsync} of it fsync"
+        yield f"the previous group commit ({records:,} records) took {took}, including {fsync} of fsync"
 
 
 def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    """Each once, however many of a batch's operations were in it; those of one node together."""
-    places = {part.where for part in parts if part.stage in ("fsync", "wal_write")}
+    """Describe the large group commits that contained the request, summed by node.
+
+    A commit counts once, even if it contained several operations of a batch.
+    """
+    hosts = {part.where for part in parts if part.stage in ("fsync", "wal_write")}
     found: dict[str, dict[str, Span]] = defaultdict(dict)
     for node in nodes:
-        if node.stage == "wal_write" and not node.derived and node.where in places:
-            if node.span.number("kvnode.batch.records") >= RECORDS_MANY:
+        if node.stage == "wal_write" and not node.derived and node.where in hosts:
+            if node.span.number("kvnode.batch.records") >= LARGE_COMMIT_RECORDS_MIN:
                 found[node.where][node.span.batch_id or node.span.span_id] = node.span
     for where, commits in found.items():
         records = sum(int(span.number("kvnode.batch.records")) for span in commits.values())
@@ -179,22 +189,22 @@ def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str
 
 
 def _batches(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
-    if any(part.stage in ("batch", "client.call", "operations") for part in parts):
+    if any(part.stage in ("batch", "client.call", "batch_ops") for part in parts):
         sizes = [int(node.span.number("kvnode.batch.size")) for node in nodes if node.stage == "client.call"]
         if max(sizes, default=0) > 1:
-            yield f"it travelled in a batch of {max(sizes):,} operations"
+            yield f"it was sent in a batch of {max(sizes):,} operations"
 
 
 def _forwards(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     if any(part.stage in ("forward", "network") for part in parts):
-        ways = [(node.span.node, node.where) for node in nodes if node.stage == "forward"]
-        yield from dict.fromkeys(f"{by} forwarded it" + (f" to {to}" if to != by else "") for by, to in ways)
+        hops = [(node.span.node, node.where) for node in nodes if node.stage == "forward"]
+        yield from dict.fromkeys(f"{by} forwarded it" + (f" to {to}" if to != by else "") for by, to in hops)
 
 
 def _supersession(related: Iterable[Span]) -> Iterator[str]:
-    """What became of an eventual write, as the first node saw it."""
+    """Report that an eventual write was superseded, according to the first node that recorded it."""
     for span in related:
         if span.name == EVENTUAL_APPLY and span.attributes.get("kvnode.outcome") == "superseded":
             reason = str(span.attributes.get("kvnode.cause", "")).removeprefix("SUPERSEDED_REASON_")
-            yield f"it was superseded{f' ({reason})' if reason else ''} and took no effect"
+            yield f"it was superseded{f' ({reason})' if reason else ''} and had no effect"
             return

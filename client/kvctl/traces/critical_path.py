@@ -1,6 +1,7 @@
-"""The critical path of a request: what it waited for, moment by moment, over all nodes.
+"""Computes the critical path of a request: what it was waiting for at each moment, across all nodes.
 
-Follows CRISP (Zhang et al., USENIX ATC '22): from the end backwards, always into the child that ended last. Pure.
+The algorithm follows CRISP (Zhang et al., USENIX ATC '22). It walks backwards from the end and always
+descends into the child that ended last.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from kvctl.traces.node import Node
 
 
 class Part(NamedTuple):
-    """A kind of work in a place: what steps are added up by."""
+    """A stage on a particular node, by which steps are grouped."""
 
     stage: str
     where: str
@@ -21,7 +22,7 @@ class Part(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A stretch of time in which the request waited for this node itself, and for none of its children."""
+    """An interval in which the request waited for `node` itself and for none of its children."""
 
     node: Node
     start_ns: int
@@ -29,17 +30,16 @@ class Step:
 
     @property
     def self_ns(self) -> int:
-        """Its length."""
+        """The length of the step."""
         return self.end_ns - self.start_ns
 
     @property
     def part(self) -> Part:
-        """What it was, and where."""
         return Part(self.node.stage, self.node.where)
 
 
 def critical_path(root: Node) -> list[Step]:
-    """The steps from the root's start to its end, without a gap: their lengths sum to its duration."""
+    """Return the steps from the root's start to its end. They have no gaps and add up to its duration."""
     steps: list[Step] = []
     _follow(root, root.start_ns, root.end_ns, steps)
     steps.reverse()
@@ -47,8 +47,10 @@ def critical_path(root: Node) -> list[Step]:
 
 
 def _follow(node: Node, begin_ns: int, until_ns: int, steps: list[Step]) -> None:
-    """The path through `node` between two moments, backwards. What was still running at the end of them was waited for up to
-    then: a caller who gives up ends before its call. What ran beside the path and ended later is not on it.
+    """Append the path through `node` from `until_ns` back to `begin_ns` to `steps`.
+
+    A child that is still running at `until_ns` counts up to that time, because a caller that times out ends
+    before its call does. A child that overlaps a later step is not on the path.
     """
     at_ns = until_ns
     for child in sorted(node.children, key=lambda child: (-min(child.end_ns, until_ns), child.start_ns)):
@@ -65,7 +67,7 @@ def _follow(node: Node, begin_ns: int, until_ns: int, steps: list[Step]) -> None
 
 
 def by_part(steps: Iterable[Step]) -> dict[Part, int]:
-    """Nanoseconds by what and where; the longest first."""
+    """Return the total nanoseconds of each part, longest first."""
     sums: dict[Part, int] = {}
     for step in steps:
         sums[step.part] = sums.get(step.part, 0) + step.self_ns

@@ -1,7 +1,11 @@
-"""What nobody records as a span, and spans tell of: nodes that are made from others.
+"""Adds tree nodes for work that has no span of its own but can be inferred from other spans.
 
-Owns four of them: the network between two processes (a call minus what the other side took: no clocks are compared), the fsync
-in a write of the log, the follower's work that a quorum waited for, and the rest of a batch that an operation waited for. Pure.
+There are four kinds:
+
+- Network time: a call's duration minus the remote side's duration, which needs no synchronised clocks.
+- The fsync within a WAL write.
+- The work of the follower that a quorum waited for.
+- The rest of the batch that an operation waited for.
 """
 
 from __future__ import annotations
@@ -18,13 +22,13 @@ FSYNC = "fsync"
 
 
 def insert_batches(roots: Sequence[Node], related: Related) -> None:
-    """Between a call of the SDK and its operation on a node: the RPC of the batch that carried it, where it is known."""
+    """Insert the batch RPC, where known, between each SDK call and its operation on the server."""
     nodes = [node for root in roots for node in root.walk()]
-    here = {node.span.batch_id: node for node in nodes if is_client_batch(node.span)}
+    local_batches = {node.span.batch_id: node for node in nodes if is_client_batch(node.span)}
     for call in [
         node for node in nodes if node.stage == "client.call" and node.span.batch_id and node.children
     ]:
-        batch = here.get(call.span.batch_id)
+        batch = local_batches.get(call.span.batch_id)
         rpc = (
             next((child.span for child in batch.children), None)
             if batch
@@ -38,9 +42,9 @@ def insert_batches(roots: Sequence[Node], related: Related) -> None:
 
 
 def nest_operations(root: Node) -> None:
-    """Operations of a batch belong to the stage in which they ran, not beside it."""
+    """Move the operations of a batch under the stage in which they ran."""
     for batch in root.walk():
-        stage = next((child for child in batch.children if child.stage == "operations"), None)
+        stage = next((child for child in batch.children if child.stage == "batch_ops"), None)
         if stage is not None:
             inner = [child for child in batch.children if child.is_operation and not child.concurrent]
             batch.children = [child for child in batch.children if child not in inner]
@@ -48,7 +52,7 @@ def nest_operations(root: Node) -> None:
 
 
 def derive(node: Node, related: Related) -> None:
-    """Add derived nodes, here and below. Times must have been aligned."""
+    """Add derived nodes to `node` and its descendants. Their clocks must already be aligned."""
     for child in node.children:
         derive(child, related)
     _add_network(node)
@@ -63,7 +67,10 @@ def derive(node: Node, related: Related) -> None:
 def _add(
     parent: Node, stage: str, where: str, start_ns: int, end_ns: int, source: Node | None = None
 ) -> Node | None:
-    """A derived child, within its parent, made from `source` or the parent itself; None if nothing of it is left."""
+    """Add and return a derived child, clipped to `parent`, or return None if the clipped child is empty.
+
+    The child refers to the span of `source`, which defaults to the parent.
+    """
     start_ns = max(start_ns, parent.start_ns)
     end_ns = min(end_ns, parent.end_ns)
     if end_ns <= start_ns:
@@ -74,16 +81,16 @@ def _add(
 
 
 def _add_network(node: Node) -> None:
-    """Before and after what another process did for it, if that is all it waited for."""
+    """Add network time before and after a remote child, if `node` waited for nothing else."""
     inner = [child for child in node.children if not child.concurrent]
     if len(inner) == 1 and inner[0].span.process != node.span.process:
-        there = inner[0]
-        _add(node, NETWORK, there.where, node.start_ns, there.start_ns)
-        _add(node, NETWORK, there.where, there.end_ns, node.end_ns)
+        remote = inner[0]
+        _add(node, NETWORK, remote.where, node.start_ns, remote.start_ns)
+        _add(node, NETWORK, remote.where, remote.end_ns, node.end_ns)
 
 
 def _add_fsync(write: Node, related: Related) -> None:
-    """At the end of a write of the log; the group commit's own span knows if the request's does not."""
+    """Add the fsync at the end of a WAL write, taking its duration from the group commit if necessary."""
     commit = related.group_commit(write.span.batch_id)
     fsync_us = write.span.number("kvnode.log.fsync_us") or (
         commit.number("kvnode.log.fsync_us") if commit else 0
@@ -92,7 +99,7 @@ def _add_fsync(write: Node, related: Related) -> None:
 
 
 def _deciding(quorum: Node, appends: list[Node]) -> Node | None:
-    """The append whose answer completed the quorum."""
+    """Return the append whose response completed the quorum."""
     name = quorum.span.attributes.get("kvnode.quorum.node")
     counted = [append for append in appends if append.span.attributes.get("kvnode.quorum")]
     named = [append for append in appends if append.where == name]
@@ -100,7 +107,7 @@ def _deciding(quorum: Node, appends: list[Node]) -> Node | None:
 
 
 def _add_follower(quorum: Node, append: Node) -> None:
-    """What the follower did while the leader waited for it: on the way, behind earlier writes, writing, on the way back."""
+    """Add the follower's work under `quorum`: network, WAL queue, WAL write, and network again."""
     follower = _add(quorum, "append", append.where, append.start_ns, append.end_ns, append)
     if follower is None or "kvnode.append.network_us" not in append.span.attributes:
         return

@@ -1,9 +1,9 @@
-"""What differs between two sets of requests: before and after, leader A and leader B.
+"""Compares the latency of two sets of requests, such as before and after a change.
 
-Owns the comparison and its honesty: a rank test (Mann and Whitney's U) says whether one side's requests tend to be slower, an
-exact test (Fisher's) whether one side has more of the slowest twentieth, and what neither can tell from chance is called noise.
-Which stage explains a change is told by means along the critical path, because only means of parts sum to that of the whole.
-Pure.
+The Mann-Whitney U test checks whether one side tends to be slower. Fisher's exact test checks whether one
+side has more of the slowest 5 %. A difference that neither test finds significant is reported as noise. A
+change is attributed to stages by their mean time on the critical path, because means add up to the total and
+percentiles do not.
 """
 
 from __future__ import annotations
@@ -17,46 +17,46 @@ from kvcommon.histogram import rank
 from kvctl.traces.format import duration_words, signed_words
 
 COUNT_MIN = 8
-"""Of requests on either side: with fewer the test's normal approximation says nothing."""
+"""The minimum number of requests on each side for the U test's normal approximation to hold."""
 P_VALUE_MAX = 0.01
-"""What chance alone brings about less often is a difference."""
+"""The significance level."""
 TAIL = 0.05
-"""Of all requests: the slowest."""
-WORTH_SAYING = 0.15
-"""Of a change: the part of a stage from which it is told."""
+"""The fraction of all requests that counts as the slow tail."""
+MENTIONED_SHARE_MIN = 0.15
+"""A stage is mentioned if it accounts for at least this fraction of the change."""
 
 
 class Verdict(StrEnum):
-    """What a comparison found."""
+    """The conclusion of a comparison."""
 
     SLOWER = "slower"
     FASTER = "faster"
     SLOWER_TAIL = "slower tail"
-    """As a rule as quick as before, and more often very slow."""
+    """Typical requests are as fast as before, but very slow requests are more frequent."""
     FASTER_TAIL = "faster tail"
     NOISE = "noise"
-    """No difference that chance could not have made."""
+    """The difference is not statistically significant."""
     TOO_FEW = "too few"
 
 
 @dataclass(frozen=True, slots=True)
 class Test:
-    """What a test found."""
+    """The result of a significance test."""
 
     p_value: float
-    """How often chance alone brings about such a difference."""
+    """The probability of a difference at least this large if both sides have the same distribution."""
     is_more: bool
-    """In which direction: the second side has more."""
+    """True if the second side is the slower one."""
 
     @property
-    def is_sure(self) -> bool:
-        """Whether it was hardly chance."""
+    def is_significant(self) -> bool:
+        """True if the difference is statistically significant."""
         return self.p_value <= P_VALUE_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """One side of a comparison; nanoseconds."""
+    """Summary statistics for one side of a comparison, in nanoseconds."""
 
     count: int
     mean: float
@@ -67,98 +67,99 @@ class Figures:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One stage, or the whole (stage ""), of one kind of request on both sides. A stage's time is that on the critical path,
-    0 for requests that did not wait for it.
+    """The comparison of one stage, or of the total duration if `stage` is empty.
+
+    A stage's time is its time on the critical path, which is 0 for requests that did not wait for it.
     """
 
     stage: str
     before: Figures
     after: Figures
     shift: Test | None
-    """Whether requests tend to be slower, or quicker. None: too few to say."""
+    """The test for an overall shift, or None if there are too few requests."""
     tail: Test | None
-    """Whether more of them are very slow, or fewer."""
+    """The test for a change in the slow tail, or None if there are too few requests."""
     share: float
-    """Of the whole's change of the mean; 1 for the whole. Shares of stages sum to 1."""
+    """The stage's fraction of the change in the total mean. The stages add up to 1, and the total has 1."""
 
     @property
     def delta_ns(self) -> float:
-        """Of the median."""
+        """The change in the median."""
         return self.after.p50 - self.before.p50
 
     @property
     def ratio(self) -> float | None:
-        """Of the medians; None where the first is 0."""
+        """The ratio of the medians, or None if the first median is 0."""
         return self.after.p50 / self.before.p50 if self.before.p50 else None
 
     @property
     def verdict(self) -> Verdict:
-        """Whether it differs."""
         if self.shift is None or self.tail is None:
             return Verdict.TOO_FEW
-        if self.shift.is_sure:
+        if self.shift.is_significant:
             return Verdict.SLOWER if self.shift.is_more else Verdict.FASTER
-        if self.tail.is_sure:
+        if self.tail.is_significant:
             return Verdict.SLOWER_TAIL if self.tail.is_more else Verdict.FASTER_TAIL
         return Verdict.NOISE
 
     @property
-    def is_real(self) -> bool:
-        """Whether more than chance made it."""
+    def is_significant(self) -> bool:
+        """True if either test found a significant difference."""
         return self.verdict not in (Verdict.NOISE, Verdict.TOO_FEW)
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One kind of request on both sides."""
+    """The comparison for one kind of request."""
 
     operation: str
     consistency: str
     by_client: bool
-    """Whether durations are the clients'; else the nodes'."""
+    """True if the durations were measured by clients, False if by nodes."""
     whole: Change
     stages: tuple[Change, ...]
-    """What contributed most to the change first."""
+    """The stages, largest contribution to the change first."""
 
     @property
     def text(self) -> str:
-        """What differs and why, in a sentence."""
+        """A sentence that describes the difference and the stages responsible for it."""
         whole = self.whole
         name = f"{self.operation.capitalize()}{f' ({self.consistency})' if self.consistency else ''}"
-        medians = f"median {_both(whole, 'p50')}"
+        medians = f"median {_before_and_after(whole, 'p50')}"
         if whole.shift is None:
             counts = f"{whole.before.count:,} and {whole.after.count:,} requests"
             return f"{name}: too few to compare ({counts}; at least {COUNT_MIN} each), {medians}."
         if whole.verdict is Verdict.NOISE:
-            return f"{name}: within noise, {medians} (chance alone does that in {whole.shift.p_value:.0%} of cases)."
-        if whole.shift.is_sure:
+            return f"{name}: within noise, {medians} (p = {whole.shift.p_value:.2f})."
+        if whole.shift.is_significant:
             found = f"{name}: {whole.verdict}, {medians}{f' ({whole.ratio - 1:+.0%})' if whole.ratio else ''}"
         else:
-            found = (
-                f"{name}: {whole.verdict}, p95 {_both(whole, 'p95')}, p99 {_both(whole, 'p99')}, {medians}"
-            )
+            tails = f"p95 {_before_and_after(whole, 'p95')}, p99 {_before_and_after(whole, 'p99')}"
+            found = f"{name}: {whole.verdict}, {tails}, {medians}"
         return f"{found}{self._reasons()}."
 
     @property
     def has_reasons(self) -> bool:
-        """Whether shares of stages mean anything: there is a difference, and the mean went the same way."""
+        """True if the stages' shares are meaningful: the change is significant and the mean agrees."""
         is_slower = self.whole.verdict in (Verdict.SLOWER, Verdict.SLOWER_TAIL)
-        return self.whole.is_real and is_slower == (self.whole.after.mean > self.whole.before.mean)
+        return self.whole.is_significant and is_slower == (self.whole.after.mean > self.whole.before.mean)
 
     def _reasons(self) -> str:
-        """The stages that the mean's change consists of."""
+        """Return a clause that attributes the change in the mean to stages."""
         mean = self.whole.after.mean - self.whole.before.mean
-        told = [
-            f"{one.stage} {signed_words(one.after.mean - one.before.mean)} ({one.share:.0%})"
-            for one in self.stages
-            if one.share >= WORTH_SAYING
+        clauses = [
+            f"{change.stage} {signed_words(change.after.mean - change.before.mean)} ({change.share:.0%})"
+            for change in self.stages
+            if change.share >= MENTIONED_SHARE_MIN
         ]
         return (
-            f"; of {signed_words(mean)} in the mean: {', '.join(told)}" if told and self.has_reasons else ""
+            f"; mean {signed_words(mean)}, due to {', '.join(clauses)}"
+            if clauses and self.has_reasons
+            else ""
         )
 
 
-def _both(change: Change, figure: str) -> str:
+def _before_and_after(change: Change, figure: str) -> str:
     return (
         f"{duration_words(getattr(change.before, figure))} → {duration_words(getattr(change.after, figure))}"
     )
@@ -166,19 +167,19 @@ def _both(change: Change, figure: str) -> str:
 
 @dataclass(slots=True)
 class Samples:
-    """Requests of one kind, on one side. Each list has an entry a request, nanoseconds."""
+    """The durations of one kind of request on one side, in nanoseconds, with one entry per request."""
 
     whole: list[float] = field(default_factory=list)
     stages: dict[str, list[float]] = field(default_factory=dict)
-    """On the critical path."""
+    """The time on the critical path, by stage."""
 
 
 Kind = tuple[str, str, bool]
-"""Operation, consistency, by_client."""
+"""A kind of request: (operation, consistency, by_client)."""
 
 
 def compare(before: Mapping[Kind, Samples], after: Mapping[Kind, Samples]) -> list[Difference]:
-    """Kinds that are on both sides; the most frequent first."""
+    """Compare each kind of request that occurs on both sides, most frequent first."""
     kinds = sorted(
         before.keys() & after.keys(),
         key=lambda kind: (-len(before[kind].whole) - len(after[kind].whole), kind),
@@ -191,9 +192,9 @@ def _difference(kind: Kind, before: Samples, after: Samples) -> Difference:
     total = whole.after.mean - whole.before.mean
     stages = []
     for stage in sorted(before.stages.keys() | after.stages.keys()):
-        first, second = (one.stages.get(stage, [0.0] * len(one.whole)) for one in (before, after))
+        first, second = (side.stages.get(stage, [0.0] * len(side.whole)) for side in (before, after))
         stages.append(_change(stage, first, second, total))
-    stages.sort(key=lambda one: (-abs(one.share), one.stage))
+    stages.sort(key=lambda change: (-abs(change.share), change.stage))
     return Difference(*kind, whole, tuple(stages))
 
 
@@ -206,7 +207,7 @@ def _change(stage: str, before: Sequence[float], after: Sequence[float], total: 
 
 
 def figures_of(values: Sequence[float]) -> Figures:
-    """Of at least one value."""
+    """Return the summary statistics of `values`, which must not be empty."""
     ranked = sorted(values)
     count = len(ranked)
     p50, p95, p99 = (ranked[rank(count, percent) - 1] for percent in (50, 95, 99))
@@ -214,9 +215,7 @@ def figures_of(values: Sequence[float]) -> Figures:
 
 
 def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
-    """Mann and Whitney's U test, two-sided, by its normal approximation with ties: whether one side's values are greater than
-    the other's more often than chance would have it.
-    """
+    """Run a two-sided Mann-Whitney U test, using the normal approximation with a correction for ties."""
     n = len(before)
     m = len(after)
     ranked = sorted([(value, 0) for value in before] + [(value, 1) for value in after])
@@ -234,14 +233,13 @@ def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
     expected = n * (n + m + 1) / 2
     variance = n * m / 12 * (n + m + 1 - ties / ((n + m) * (n + m - 1)))
     distance = max(0.0, abs(rank_sum - expected) - 0.5)
-    p_value = (
-        math.erfc(distance / math.sqrt(2 * variance)) if variance > 0 else 1.0
-    )  # all values are the same
+    # The variance is 0 if all values are equal.
+    p_value = math.erfc(distance / math.sqrt(2 * variance)) if variance > 0 else 1.0
     return Test(p_value, rank_sum < expected)
 
 
 def tail_test(before: Sequence[float], after: Sequence[float]) -> Test:
-    """Fisher's exact test, two-sided: whether one side has more of the slowest twentieth of all than chance would have it."""
+    """Run a two-sided Fisher's exact test on how the slowest 5 % of all values split between the sides."""
     n = len(before)
     m = len(after)
     everything = sorted([*before, *after])
@@ -250,7 +248,7 @@ def tail_test(before: Sequence[float], after: Sequence[float]) -> Test:
     slow = slow_before + slow_after
 
     def log_likelihood(count: int) -> float:
-        """Of `count` slow ones on the first side, if nothing but chance decides where they are."""
+        """Return the log probability of `count` slow values on the first side under the null hypothesis."""
         return _log_choose(n, count) + _log_choose(m, slow - count) - _log_choose(n + m, slow)
 
     seen = log_likelihood(slow_before) + 1e-9

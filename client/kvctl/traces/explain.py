@@ -1,8 +1,7 @@
-"""Why was this request slow: a sentence with numbers.
+"""Explains in one sentence why a request was slow.
 
-Owns which parts of the critical path are worth saying, and the text. Compares with what is usual for its kind where that is
-known: then what took longer than usual counts, not what took long. Pure, and deterministic: the same trace has the same
-explanation.
+If the typical latency for the kind of request is known, the explanation names the parts of the critical path
+that took longer than usual. Otherwise it names the longest parts. The result is deterministic.
 """
 
 from __future__ import annotations
@@ -18,68 +17,68 @@ from kvctl.traces.tree import Trace, served
 
 SHARES_MAX = 3
 SHARE_MIN = 0.1
-"""Of the whole; what is less is not worth a word."""
+"""A part is mentioned only if it accounts for at least this fraction of the time to explain."""
 EXPLAINED = 0.8
-"""Of the whole; what explains so much is enough."""
+"""No more parts are added once this fraction of the time is explained."""
 USUAL_MAX = 1.25
-"""Times the median: up to this nothing is slow."""
-PHASES = ("prepare", "decide", "collect")
-"""Stages of transactions, in which nodes do what they do for every write."""
+"""A request that takes at most this multiple of the median is not considered slow."""
+PHASES = ("prepare", "decide", "shard_reads")
+"""The stages of a transaction that contain ordinary stages, such as WAL writes, on other nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Typical:
-    """What is usual for one operation and consistency: medians, in nanoseconds."""
+    """The median latency for one operation and consistency, in nanoseconds."""
 
     count: int
-    """Of requests that it is from."""
+    """The number of requests behind the medians."""
     duration_ns: float
     stages_ns: Mapping[str, float] = field(default_factory=dict)
-    """Time on the critical path by stage, on all nodes together."""
+    """The median time on the critical path by stage, summed over all nodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """A part of the time, in words."""
+    """One part of a request's time, as named in an explanation."""
 
     part: Part
     ns: int
     typical_ns: float | None
-    """None: unknown."""
+    """The median for this stage, or None if unknown."""
     words: str
-    """As "waiting for fsync on n2"."""
+    """A description such as "waiting for fsync on n2"."""
 
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """Why one request took as long as it did."""
+    """The explanation of one request's latency."""
 
     trace_id: str
     operation: str
     node: str
-    """Whose view it is; empty: the client's."""
+    """The node that measured the duration, or empty if the client did."""
     duration_ns: int
     typical_ns: float | None
-    """None: unknown."""
+    """The median for this kind of request, or None if unknown."""
     error: str
-    """Why it failed; empty: it did not."""
+    """The error reason, or empty if the request succeeded."""
     shares: tuple[Share, ...]
-    """What explains most of it, the largest first."""
+    """The parts that explain most of the time, largest first."""
     causes: tuple[str, ...]
-    """Facts behind it, as "n3 was FAILED, so n2 was needed for the quorum"."""
+    """Likely causes, such as "n3 was FAILED, so n2 was needed for the quorum"."""
 
     @property
     def is_usual(self) -> bool:
-        """Whether it took no longer than such requests do."""
+        """True if the request took at most `USUAL_MAX` times the median."""
         return self.typical_ns is not None and self.duration_ns <= USUAL_MAX * self.typical_ns
 
     @property
     def text(self) -> str:
-        """All of it, in a sentence."""
-        said = "; ".join(filter(None, (self._parts(), *self.causes)))
-        return f"{self._beginning()}{': ' if said else ''}{said}."
+        """The explanation as one sentence."""
+        details = "; ".join(filter(None, (self._parts(), *self.causes)))
+        return f"{self._headline()}{': ' if details else ''}{details}."
 
-    def _beginning(self) -> str:
+    def _headline(self) -> str:
         name = self.operation[:1].upper() + self.operation[1:]
         took = duration_words(self.duration_ns) + (f" on {self.node}" if self.node else "")
         usual = "" if self.typical_ns is None else f" (usually {duration_words(self.typical_ns)})"
@@ -101,10 +100,10 @@ class Explanation:
 
 
 def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Explanation:
-    """Why `request`, one of `trace.requests()`, took its time."""
+    """Explain the latency of `request`, which must be one of `trace.requests()`."""
     steps = critical_path(request)
     server = served(request)
-    about = [node.span for node in (request, server) if node is not None]
+    spans = [node.span for node in (request, server) if node is not None]
     shares = _shares(steps, request, typical)
     return Explanation(
         trace.trace_id,
@@ -112,21 +111,21 @@ def explain(trace: Trace, request: Node, typical: Typical | None = None) -> Expl
         request.span.node,
         request.duration_ns,
         typical.duration_ns if typical else None,
-        next((span.error for span in about if span.error), ""),
+        next((span.error for span in spans if span.error), ""),
         shares,
         tuple(causes_of(trace, request, steps, [share.part for share in shares])),
     )
 
 
 def _shares(steps: Iterable[Step], request: Node, typical: Typical | None) -> tuple[Share, ...]:
-    """What to say: what took longer than usual, if that is known and it did; else what took long."""
+    """Choose the parts to name: those furthest above their median for a slow request, else the longest."""
     steps = list(steps)
     usual = typical.stages_ns if typical and request.duration_ns > USUAL_MAX * typical.duration_ns else {}
     excess = {part: ns - usual.get(part.stage, 0) for part, ns in by_part(steps).items()}
     whole = request.duration_ns - (typical.duration_ns if usual and typical else 0)
     chosen: list[Part] = []
     for part in sorted(excess, key=lambda part: (-excess[part], part)):
-        enough = sum(excess[one] for one in chosen) >= EXPLAINED * whole
+        enough = sum(excess[picked] for picked in chosen) >= EXPLAINED * whole
         if chosen and (enough or len(chosen) == SHARES_MAX or excess[part] < SHARE_MIN * whole):
             break
         chosen.append(part)
@@ -137,13 +136,13 @@ def _shares(steps: Iterable[Step], request: Node, typical: Typical | None) -> tu
             part,
             parts[part],
             typical.stages_ns.get(part.stage, 0.0) if typical else None,
-            _words(part, steps, phases),
+            _describe_part(part, steps, phases),
         )
         for part in chosen
     )
 
 
-def _words(part: Part, steps: Iterable[Step], phases: Mapping[int, str]) -> str:
+def _describe_part(part: Part, steps: Iterable[Step], phases: Mapping[int, str]) -> str:
     nodes = [step.node for step in steps if step.part == part]
     ends = sorted({node.span.node or "the client" for node in nodes})
     phase = {phases.get(id(node), "") for node in nodes}
@@ -152,7 +151,7 @@ def _words(part: Part, steps: Iterable[Step], phases: Mapping[int, str]) -> str:
 
 
 def _phases(request: Node) -> dict[int, str]:
-    """Of each node within a transaction's phase: which."""
+    """Map the id() of each tree node within a transaction phase to the name of that phase."""
     return {
         id(node): stage.stage
         for stage in request.walk()

@@ -1,7 +1,4 @@
-"""The words for durations and for what requests wait for.
-
-Owns nothing else: every command says the same thing in the same words.
-"""
+"""Formats durations and stage descriptions consistently for all trace commands."""
 
 from __future__ import annotations
 
@@ -13,60 +10,60 @@ _LONG_MS = 10_000
 WAITS = {
     "application": "in the application",
     "client": "in the client",
-    "client.discover": "waiting for the map of the cluster",
+    "client.discover": "discovering the cluster topology",
     "client.queue": "waiting in the client for a free slot",
-    "client.call": "in a call of whose node no span is known",
-    "client.resume": "waiting in the busy client for its turn after the answer",
-    "client.backoff": "pausing before another attempt",
-    "network": "on the way between {near_end} and {where}",
+    "client.call": "in an RPC with no server span",
+    "client.resume": "waiting for the busy client to resume the caller",
+    "client.backoff": "backing off before a retry",
+    "network": "on the network between {near_end} and {where}",
     "batch": "waiting for other operations of its batch on {where}",
-    "server": "on {where}, in no stage",
+    "server": "on {where}, outside any stage",
     "admission": "being admitted by {where}",
     "leader_wait": "waiting for a leader on {where}",
-    "lock_wait": "waiting on {where} for the lock that a transaction held",
+    "lock_wait": "waiting for a transaction's lock on {where}",
     "forward": "being forwarded to {where}",
-    "wal_queue": "waiting on {where} for an earlier write of the log",
-    "wal_write": "writing the log of {where}",
+    "wal_queue": "waiting for an earlier WAL write on {where}",
+    "wal_write": "writing the WAL on {where}",
     "fsync": "waiting for fsync on {where}",
     "quorum": "waiting for a quorum",
     "append": "being handled by the follower {where}",
     "apply": "being applied on {where}",
-    "read_index": "confirming with a quorum what {where} may read",
-    "session_wait": "waiting until {where} had what the session saw",
-    "acks": "waiting for other replicas to acknowledge",
+    "read_index": "confirming the read index for {where} with a quorum",
+    "session_wait": "waiting for {where} to catch up with the session",
+    "ack_wait": "waiting for other replicas to acknowledge",
     "prepare": "waiting for votes on the transaction",
     "decide": "waiting for the transaction's decision",
-    "backoff": "pausing before the transaction was tried again",
-    "collect": "collecting the reads of all shards",
-    "operations": "carrying out the batch's operations on {where}",
-    "reply": "making the answer on {where}",
+    "backoff": "backing off before a transaction retry",
+    "shard_reads": "reading from several shards",
+    "batch_ops": "running the batch's operations on {where}",
+    "reply": "building the response on {where}",
     "election": "without a leader that could serve",
     "disk_stall": "waiting for the disk of {where}",
     "snapshot.send": "sending a snapshot from {where}",
     "snapshot.install": "installing a snapshot on {where}",
     "eventual.replicate": "replicating from {where}",
-    "eventual.sequence": "giving eventual writes their place on {where}",
-    "eventual.apply": "from its acceptance to its effect on {where}",
+    "eventual.sequence": "sequencing eventual writes on {where}",
+    "eventual.apply": "between being accepted and being applied on {where}",
 }
-"""By stage. What a request was doing, as in "41 ms waiting for fsync on n2"."""
+"""For each stage, a phrase that follows a duration, as in "41 ms waiting for fsync on n2"."""
 
 
 def wait_words(stage: str, where: str, near_end: str = "") -> str:
-    """What a request was doing; `near_end`: of a network, if there is but one."""
+    """Describe what a request was doing in `stage`. For "network", `near_end` names the calling side."""
     if stage == "network" and not near_end:
-        return f"on the way to or from {where}"
+        return f"on the network to or from {where}"
     return WAITS.get(stage, "in {stage} on {where}").format(
         stage=stage, where=where or "a node", near_end=near_end
     )
 
 
 def duration_words(ns: float) -> str:
-    """As "0.42 ms", "41 ms", "12.3 s": two digits, or all before the point."""
+    """Format a duration with at least two significant digits, such as "0.42 ms", "41 ms" or "12.3 s"."""
     return f"{_number(ns, ns)} {_unit(ns)}"
 
 
 def of_words(ns: float, whole_ns: float) -> str:
-    """As "41 of 52 ms"."""
+    """Format a part of a duration, such as "41 of 52 ms"."""
     return f"{_number(ns, whole_ns)} of {_number(whole_ns, whole_ns)} {_unit(whole_ns)}"
 
 
@@ -75,7 +72,7 @@ def _unit(ns: float) -> str:
 
 
 def _number(ns: float, whole_ns: float) -> str:
-    """In the unit of the whole."""
+    """Format `ns` without a unit, scaled to the unit of `whole_ns`."""
     if _unit(whole_ns) == "s":
         return f"{ns / MS / 1000:.1f}"
     ms = ns / MS
@@ -84,15 +81,15 @@ def _number(ns: float, whole_ns: float) -> str:
 
 
 def signed_words(ns: float) -> str:
-    """As "+0.42 ms"."""
+    """Format a duration with its sign, such as "+0.42 ms"."""
     return ("+" if ns > 0 else "") + duration_words(ns)
 
 
 def listed(names: Sequence[str]) -> str:
-    """As "n1, n2 and n3"."""
+    """Join names as in "n1, n2 and n3"."""
     return ", ".join(names[:-1]) + (" and " if len(names) > 1 else "") + names[-1] if names else ""
 
 
 def times(count: int) -> str:
-    """As "once", "twice", "5 times"."""
+    """Format a count as "once", "twice" or "5 times"."""
     return {1: "once", 2: "twice"}.get(count, f"{count} times")

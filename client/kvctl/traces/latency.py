@@ -1,8 +1,4 @@
-"""How long requests take, by operation, consistency and stage: from nodes' histograms, or from files of traces.
-
-Owns the merging over nodes, and intervals: what came between two answers of a node, which starts anew when the node has.
-Knows no terminal.
-"""
+"""Computes latency statistics by operation, consistency and stage, from node histograms or from traces."""
 
 from __future__ import annotations
 
@@ -19,31 +15,41 @@ if TYPE_CHECKING:
     from kvctl.traces.store import TraceStore
 
 CONSISTENCIES = ("", "eventual", "strong", "session", "bounded")
-"""By the number of `kvapi.v1.Consistency`."""
+"""Consistency names, indexed by the value of `kvapi.v1.Consistency`."""
 OPERATIONS = ("get", "put", "delete", "range", "txn", "batch", "operation")
-"""What clients ask for, as nodes name it."""
+"""The client operations, as named in the nodes' metrics and spans."""
 STAGES = (
-    *("client", "client.discover", "client.queue", "client.call", "client.resume", "client.backoff"),
-    *(
-        "",
-        "admission",
-        "leader_wait",
-        "lock_wait",
-        "forward",
-        "read_index",
-        "session_wait",
-        "wal_queue",
-        "wal_write",
-        "quorum",
-    ),
-    *("apply", "acks", "prepare", "decide", "collect", "backoff", "operations", "reply"),
+    "client",
+    "client.discover",
+    "client.queue",
+    "client.call",
+    "client.resume",
+    "client.backoff",
+    "",
+    "admission",
+    "leader_wait",
+    "lock_wait",
+    "forward",
+    "read_index",
+    "session_wait",
+    "wal_queue",
+    "wal_write",
+    "quorum",
+    "apply",
+    "ack_wait",
+    "prepare",
+    "decide",
+    "shard_reads",
+    "backoff",
+    "batch_ops",
+    "reply",
 )
-"""In the order in which a request passes them; "client" is the whole of it in the client, "" on the node."""
+"""The stages in display order. "client" is the total in the client, and "" is the total on the node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The figures of one stage, microseconds."""
+    """The latency statistics of one stage, in microseconds."""
 
     operation: str
     consistency: str
@@ -53,7 +59,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class NodeLatency:
-    """One node's answer."""
+    """The latency histograms of one node."""
 
     incarnation: int
     at_ms: int
@@ -62,35 +68,34 @@ class NodeLatency:
 
     @classmethod
     def of(cls, answer: observability_pb2.LatencyResponse) -> NodeLatency:
-        """As it came."""
         return cls(answer.incarnation, answer.at_ms, answer.since_ms, series_from_pb(answer))
 
     def since(self, earlier: NodeLatency | None) -> NodeLatency:
-        """What was counted after `earlier`; all of it if the node started anew since then, or was silent then."""
+        """Return the counts added after `earlier`, or all counts if it is None or the node has restarted."""
         if earlier is None or earlier.incarnation != self.incarnation:
             return self
-        none = Histogram()
+        empty = Histogram()
         series = {
-            key: histogram.since(earlier.series.get(key, none)) for key, histogram in self.series.items()
+            key: histogram.since(earlier.series.get(key, empty)) for key, histogram in self.series.items()
         }
         return NodeLatency(self.incarnation, self.at_ms, earlier.at_ms, series)
 
 
 @dataclass(slots=True)
 class Snapshot:
-    """All nodes' answers at one moment."""
+    """The latency histograms of all nodes at one moment."""
 
     nodes: dict[str, NodeLatency] = field(default_factory=dict)
     silent: dict[str, str] = field(default_factory=dict)
-    """Nodes that did not answer, and why."""
+    """The error message of each node that did not respond."""
 
     def since(self, earlier: Snapshot) -> Snapshot:
-        """What was counted after `earlier`."""
+        """Return the counts added after `earlier`."""
         nodes = {name: node.since(earlier.nodes.get(name)) for name, node in self.nodes.items()}
         return Snapshot(nodes, self.silent)
 
     def rows(self) -> list[Row]:
-        """Merged over nodes."""
+        """Return the statistics of each non-empty series, merged over all nodes."""
         keys = {key for node in self.nodes.values() for key in node.series}
         return ordered(
             Row(
@@ -106,15 +111,16 @@ class Snapshot:
 
 
 def ordered(rows: Iterable[Row]) -> list[Row]:
-    """By operation and consistency, stages in their order."""
-    places = {stage: place for place, stage in enumerate(STAGES)}
+    """Sort rows by operation, consistency and the order of `STAGES`."""
+    positions = {stage: position for position, stage in enumerate(STAGES)}
     return sorted(
-        rows, key=lambda row: (row.operation, row.consistency, places.get(row.stage, len(STAGES)), row.stage)
+        rows,
+        key=lambda row: (row.operation, row.consistency, positions.get(row.stage, len(STAGES)), row.stage),
     )
 
 
 def read_latency(admin: Admin) -> Snapshot:
-    """What all nodes of the cluster counted. Raises Failure when no node answers."""
+    """Fetch the histograms of all nodes. Raises CliError if no node responds."""
     from kvapi.v1 import observability_pb2
 
     request = observability_pb2.LatencyRequest()
@@ -128,24 +134,29 @@ def read_latency(admin: Admin) -> Snapshot:
     return snapshot
 
 
-def latency_of_traces(store: TraceStore, kept: str = "") -> list[Row]:
-    """The same from spans, exact; stages of an operation are its children. `kept`: only of requests kept because of that."""
-    chosen = "where kept = ?" if kept else ""
+def latency_of_traces(store: TraceStore, sampled_by: str = "") -> list[Row]:
+    """Compute exact statistics from spans. The stages of an operation are its child spans.
+
+    If `sampled_by` is given, only the requests that were traced for that reason count.
+    """
+    chosen = "where sampled_by = ?" if sampled_by else ""
     found = store.query(
         f"""with operations as (
           from spans semi join (from requests {chosen}) using (trace_id)
           where operation <> '' and stage = ''
         ), times as (
-          select operation, consistency, if(kind = 'client', 'client', '') as stage, duration_ns / 1000 as us from operations
+          select operation, consistency, if(kind = 'client', 'client', '') as stage, duration_ns / 1000 as us
+          from operations
           union all
           select o.operation, o.consistency, s.stage, s.duration_ns / 1000
-          from spans s join operations o on s.trace_id = o.trace_id and s.parent_id = o.span_id where s.stage <> ''
+          from spans s join operations o on s.trace_id = o.trace_id and s.parent_id = o.span_id
+          where s.stage <> ''
         )
-        select operation, consistency, stage, count(*) as count, avg(us) as average, min(us) as min, max(us) as max,
-          quantile_disc(us, 0.5) as p50, quantile_disc(us, 0.95) as p95, quantile_disc(us, 0.99) as p99,
-          quantile_disc(us, 0.999) as p999
+        select operation, consistency, stage, count(*) as count, avg(us) as average, min(us) as min,
+          max(us) as max, quantile_disc(us, 0.5) as p50, quantile_disc(us, 0.95) as p95,
+          quantile_disc(us, 0.99) as p99, quantile_disc(us, 0.999) as p999
         from times group by all""",
-        [kept] if kept else [],
+        [sampled_by] if sampled_by else [],
     )
     figures = ("count", "average", "min", "max", "p50", "p95", "p99", "p999")
     return ordered(

@@ -1,8 +1,7 @@
-"""Spans from files of traces and from live nodes.
+"""Reads spans from trace files and from running nodes.
 
-Owns where spans come from: OTLP JSON lines as nodes, SDKs and the OpenTelemetry Collector's file exporter write them, with
-their rotated predecessors; and `Cluster.Traces`. What is damaged, as the last line of a file whose writer died, is skipped and
-counted. Never writes.
+Trace files contain OTLP JSON lines, as written by nodes, SDKs and the OpenTelemetry Collector's file
+exporter. Corrupt lines, such as a last line truncated by a crash, are skipped and counted.
 """
 
 from __future__ import annotations
@@ -21,35 +20,42 @@ if TYPE_CHECKING:
 _LOOKS_LIKE_TRACES = b'"resourceSpans"'
 _HEAD_SIZE_BYTES = 4096
 LIVE_SPANS_MAX = 10_000
-"""Of one node: about a third of what one message may hold."""
+"""The most spans requested from one node. They fill about a third of the maximum message size."""
 
 
 @dataclass
 class Reading:
-    """What became of an attempt to read; complete when its spans have been consumed."""
+    """The sources and errors of a read. It is complete once all spans have been consumed."""
 
     files: list[Path] = field(default_factory=list)
-    """In the order of reading."""
+    """The files, in the order in which they were read."""
     nodes: list[str] = field(default_factory=list)
-    """Those that answered."""
+    """The nodes that responded."""
     silent: dict[str, str] = field(default_factory=dict)
-    """Those that did not, and why."""
+    """The error message of each node that did not respond."""
     damaged_lines: int = 0
 
 
 def files_of(paths: Iterable[Path]) -> list[Path]:
-    """The files of traces that these paths mean: a file with its rotated predecessors (FILE.1, FILE.2, ...), a directory with
-    all files of traces below it. Raises OSError for what is not there, a usage failure for a directory without traces.
+    """Expand paths into trace files.
+
+    A file includes its rotated predecessors (FILE.1, FILE.2, ...). A directory is searched recursively.
+
+    Raises:
+        OSError: A file cannot be opened.
+        CliError: A directory contains no trace files.
     """
     found: dict[Path, None] = {}
     for path in paths:
         if path.is_dir():
             inside = sorted(file for file in path.rglob("*") if file.is_file() and _holds_traces(file))
             if not inside:
-                raise usage(f"{path}: no file of traces below it", "nodes write them where tracing.file says")
+                raise usage(
+                    f"{path} contains no trace files", "nodes write traces to the path in tracing.file"
+                )
             found |= dict.fromkeys(inside)
             continue
-        path.open("rb").close()  # says what is wrong with it
+        path.open("rb").close()  # Raises OSError if the file is missing or unreadable.
         rotated = (file for file in path.parent.glob(f"{path.name}.*") if file.suffix[1:].isdigit())
         found |= dict.fromkeys([path, *sorted(rotated, key=lambda file: int(file.suffix[1:]))])
     return list(found)
@@ -64,8 +70,9 @@ def _holds_traces(file: Path) -> bool:
 
 
 def read_files(paths: Iterable[Path], reading: Reading) -> Iterator[Span]:
-    """All spans of the files that `paths` mean, in no order; one may come twice. Fills `reading`. Raises a usage failure for a
-    file of something else.
+    """Yield the spans in the trace files under `paths`, unordered and possibly duplicated.
+
+    Updates `reading`. Raises CliError if a non-empty file contains no spans.
     """
     for file in files_of(paths):
         reading.files.append(file)
@@ -75,11 +82,13 @@ def read_files(paths: Iterable[Path], reading: Reading) -> Iterator[Span]:
                 spans += 1
                 yield span
             if not spans and lines.tell():
-                raise usage(f"{file}: no traces in it", "expected OTLP JSON, a TracesData message a line")
+                raise usage(
+                    f"{file} contains no traces", "expected OTLP JSON, one TracesData message per line"
+                )
 
 
 def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
-    """The spans of lines; counts those that are damaged. A line with other telemetry (logs, metrics) is passed over."""
+    """Yield the spans in `lines`. Count corrupt lines in `reading`, and ignore logs and metrics."""
     for line in lines:
         if not line.strip():
             continue
@@ -92,7 +101,7 @@ def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
 
 
 def read_live(admin: Admin, reading: Reading) -> Iterator[Span]:
-    """What all nodes of the cluster keep in memory. Fills `reading`; raises Failure when no node answers."""
+    """Yield the spans in the nodes' memory and update `reading`. Raises CliError if no node responds."""
     from kvapi.v1 import observability_pb2
     from kvctl.cli.errors import CliError
 

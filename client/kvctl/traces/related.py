@@ -1,6 +1,6 @@
-"""Spans that other traces have to do with: the SDK's batches, group commits, elections, stalls, later replication.
+"""Finds spans of other traces that affected a request, such as group commits, elections and disk stalls.
 
-Owns the joins between traces: by link, by the id of a batch (links are capped), and by time and place. Pure.
+Spans are matched by link, by batch id (because the number of links is capped), and by time and location.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from kvctl.traces.span import Span
 
 BACKGROUND = "kvnode."
-"""What names of spans without a request begin with."""
+"""The name prefix of background spans, which belong to no request."""
 LOG_BATCH = "kvnode.log_batch"
 ELECTION = "kvnode.election"
 DISK_STALL = "kvnode.disk_stall"
@@ -22,23 +22,23 @@ _WAITS_FOR_A_LEADER = ("leader_wait", "client.backoff")
 
 
 def is_background(span: Span) -> bool:
-    """Whether it is work that no request waits for by itself."""
+    """Return True if the span is the root of background work."""
     return not span.parent_id and span.name.startswith(BACKGROUND)
 
 
 def is_client_batch(span: Span) -> bool:
-    """Whether it is one RPC of the SDK for many operations."""
+    """Return True if the span is an SDK RPC that carries several operations."""
     return span.kind == "client" and span.operation == "batch" and bool(span.batch_id)
 
 
 class Related:
-    """An index of such spans; others may be among them."""
+    """An index of background and batch spans. The input may contain other spans too."""
 
     def __init__(self, spans: Iterable[Span] = ()) -> None:
         self._children: dict[tuple[str, str], list[Span]] = defaultdict(list)
         self._batches: dict[str, list[Span]] = defaultdict(list)
         self._links: dict[tuple[str, str], list[Span]] = defaultdict(list)
-        self._by_place: dict[tuple[str, object], list[Span]] = defaultdict(list)
+        self._by_location: dict[tuple[str, object], list[Span]] = defaultdict(list)
         for span in sorted(spans, key=lambda span: (span.start_ns, span.span_id)):
             self._index(span)
 
@@ -51,18 +51,18 @@ class Related:
             self._batches[span.batch_id].append(span)
         for link in span.links:
             self._links[link.trace_id, link.span_id].append(span)
-        place = span.shard if span.name == ELECTION else span.node
-        self._by_place[span.name, place].append(span)
+        location = span.shard if span.name == ELECTION else span.node
+        self._by_location[span.name, location].append(span)
 
     def batch_on_node(self, batch_id: str) -> Span | None:
-        """Of the SDK's batch: the node's span of its RPC."""
+        """Return the server span of the SDK batch with this id, if known."""
         for batch in self._batches.get(batch_id, ()):
             if is_client_batch(batch):
                 return next(iter(self._children.get((batch.trace_id, batch.span_id), ())), None)
         return None
 
     def group_commit(self, batch_id: str) -> Span | None:
-        """The write of the log with this id."""
+        """Return the span of the group commit with this id, if known."""
         return (
             next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None)
             if batch_id
@@ -70,34 +70,39 @@ class Related:
         )
 
     def of(self, spans: Iterable[Span]) -> list[Span]:
-        """Those that have to do with one trace's spans; by start."""
+        """Return the spans related to the given spans of one trace, sorted by start time."""
         spans = list(spans)
         own = {(span.trace_id, span.span_id) for span in spans}
         shard = next((span.shard for span in spans if span.shard is not None), None)
         found: dict[tuple[str, str], Span] = {}
         for span in spans:
-            for other in self._around(span, shard):
+            for other in self._related_to(span, shard):
                 if (other.trace_id, other.span_id) not in own:
                     found[other.trace_id, other.span_id] = other
         return sorted(found.values(), key=lambda span: (span.start_ns, span.span_id))
 
-    def _around(self, span: Span, shard: object) -> Iterable[Span]:
+    def _related_to(self, span: Span, shard: object) -> Iterable[Span]:
         yield from self._links.get((span.trace_id, span.span_id), ())
         if span.batch_id:
             yield from self._batches.get(span.batch_id, ())
         stage = span.stage or span.name
-        place = str(span.attributes.get("kvnode.node", span.node))
+        location = str(span.attributes.get("kvnode.node", span.node))
         if stage in _WAITS_FOR_A_LEADER:
             yield from self._during(ELECTION, shard if span.shard is None else span.shard, span)
         if stage in _WRITES:
-            yield from self._during(DISK_STALL, place, span)
+            yield from self._during(DISK_STALL, location, span)
         if stage == "wal_queue":
-            yield from self._during(LOG_BATCH, place, span)
+            yield from self._during(LOG_BATCH, location, span)
 
-    def _during(self, name: str, place: object, span: Span) -> Iterable[Span]:
-        """What of this kind happened there while `span` lasted; such things follow each other in one place."""
-        there = self._by_place.get((name, place), [])
-        for other in reversed(there[: bisect_left(there, span.end_ns, key=lambda other: other.start_ns)]):
+    def _during(self, name: str, location: object, span: Span) -> Iterable[Span]:
+        """Yield the spans called `name` at `location` that overlap `span`.
+
+        Spans with the same name and location are assumed not to overlap each other.
+        """
+        candidates = self._by_location.get((name, location), [])
+        for other in reversed(
+            candidates[: bisect_left(candidates, span.end_ns, key=lambda other: other.start_ns)]
+        ):
             if other.end_ns <= span.start_ns:
                 return
             yield other

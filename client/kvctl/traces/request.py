@@ -1,7 +1,4 @@
-"""One request as a row: what a table shows of it, and what filters look at.
-
-Owns which of its spans tells what. Pure.
-"""
+"""Summarises a traced request as one row of the `requests` table, for listing and filtering."""
 
 from __future__ import annotations
 
@@ -18,56 +15,56 @@ ATTEMPTS_MAX = 1_000_000
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """An operation that is not part of another one, or a piece of background work."""
+    """A top-level operation, or a piece of background work."""
 
     trace_id: str
     span_id: str
     operation: str
-    """As "put"; of background work as "election"."""
+    """An operation such as "put", or a kind of background work such as "election"."""
     consistency: str
     node: str
-    """Which served it in the end; empty: unknown."""
+    """The node that finally served the request, or empty if unknown."""
     shard: int | None
     start_ns: int
     duration_ns: int
-    kept: str
-    """sampled, slow, failed, superseded; empty: unknown."""
+    sampled_by: str
+    """The reason for tracing: "sampled", "slow", "failed", "superseded", or empty if unknown."""
     error: str
-    """Why it failed, as "NO_LEADER"; empty: it did not."""
+    """The error reason, such as "NO_LEADER", or empty if the request succeeded."""
     attempts: int
     by_client: bool
-    """Whether the client's own span is there: else it is the node's view."""
+    """True if the client's span is present. Otherwise the row is based on the server's span."""
     background: bool
-    """Whether nobody asked for it: an election, a stall, the replication of an eventual write."""
+    """True for work that no client requested, such as an election, a disk stall or eventual replication."""
     worst_stage: str
-    """What it waited longest for, on `worst_node`, for `worst_ns`."""
+    """The longest part of the critical path, which took `worst_ns` on `worst_node`."""
     worst_node: str
     worst_ns: int
 
 
 def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:
-    """The row of one of `trace.requests()`; `parts`: of its critical path, the longest first."""
+    """Build the row for one of `trace.requests()`. `parts` is its critical path, longest part first."""
     server = served(node)
-    about = [one.span for one in (server, node) if one is not None]
+    spans = [side.span for side in (server, node) if side is not None]
     worst, worst_ns = next(iter(parts.items()), (Part("", ""), 0))
     return Request(
         trace_id=trace.trace_id,
         span_id=node.span.span_id,
         operation=node.span.operation or node.span.name.removeprefix("kvnode."),
-        consistency=next((span.consistency for span in about if span.consistency), ""),
-        node=next((span.node for span in about if span.node), ""),
-        shard=next((span.shard for span in about if span.shard is not None), None),
+        consistency=next((span.consistency for span in spans if span.consistency), ""),
+        node=next((span.node for span in spans if span.node), ""),
+        shard=next((span.shard for span in spans if span.shard is not None), None),
         start_ns=node.start_ns,
         duration_ns=node.duration_ns,
-        kept=next(
+        sampled_by=next(
             (
                 str(span.attributes["kvnode.sampled_by"])
-                for span in about
+                for span in spans
                 if "kvnode.sampled_by" in span.attributes
             ),
             "",
         ),
-        error=next((span.error for span in reversed(about) if span.error), ""),
+        error=next((span.error for span in reversed(spans) if span.error), ""),
         attempts=min(max(1, int(node.span.number("kvnode.attempts"))), ATTEMPTS_MAX),
         by_client=node.span.kind == "client",
         background=is_background(node.span),

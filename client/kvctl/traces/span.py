@@ -1,7 +1,7 @@
-"""A span, as OTLP JSON has it, in the words of this store.
+"""The span type and its decoder for OTLP JSON.
 
-Owns the decoding (opentelemetry-proto, "JSON Protobuf Encoding", and what collectors write a little differently). Knows no
-files and no traces.
+The decoder follows "JSON Protobuf Encoding" in opentelemetry-proto and accepts the variants that collectors
+write.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 KINDS = ("unspecified", "internal", "server", "client", "producer", "consumer")
-"""OTLP's numbers of kinds are places in this."""
+"""Span kinds, indexed by their OTLP enum value."""
 SHARD_MAX = (1 << 31) - 1
 TIME_NS_MAX = (1 << 63) - 1
-_HALF_CHARACTER = re.compile(r"\\u[dD][89a-fA-F]")
-"""A surrogate. A pair of them is a character; one alone is none, and cannot be encoded."""
+_SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
+"""Matches an escaped UTF-16 surrogate. An unpaired surrogate cannot be encoded as UTF-8."""
 _STATUS_ERROR = (2, "2", "STATUS_CODE_ERROR")
 
 
 class NotTraces(ValueError):
-    """A line that is JSON, and no TracesData message."""
+    """The line is valid JSON but not a TracesData message."""
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """Another span that has to do with this one."""
+    """A reference to a related span."""
 
     trace_id: str
     span_id: str
@@ -36,98 +36,102 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Something that took time. Ids are lower-case hex; times are Unix nanoseconds of the process's own clock."""
+    """An OpenTelemetry span. Ids are lower-case hex, and times are Unix nanoseconds on its own clock."""
 
     trace_id: str
     span_id: str
     parent_id: str
-    """Empty: a root."""
+    """The id of the parent span, or empty for a root span."""
     name: str
     kind: str
     """One of KINDS."""
     start_ns: int
     end_ns: int
     service: str = ""
-    """`service.name`: "kvnode", or the application's."""
+    """The `service.name` attribute: "kvnode" or the name of the application."""
     instance: str = ""
-    """`service.instance.id`: of a node its name."""
+    """The `service.instance.id` attribute, which for a node is its name."""
     failed: bool = False
-    """Whether its status is an error."""
+    """True if the span's status is an error."""
     message: str = ""
-    """What the status says."""
+    """The status message."""
     attributes: Mapping[str, Any] = field(default_factory=dict)
     links: tuple[Link, ...] = ()
 
     @property
     def duration_ns(self) -> int:
-        """Never negative."""
         return max(self.end_ns - self.start_ns, 0)
 
     @property
     def node(self) -> str:
-        """The node that made it; empty: a client or an application."""
+        """The node that recorded the span, or empty for a client or an application."""
         return self.instance if self.service == "kvnode" else ""
 
     @property
     def process(self) -> str:
-        """Whose clock it was taken by."""
+        """The process that recorded the span. Spans of one process share a clock."""
         return f"{self.service}/{self.instance}"
 
     @property
     def stage(self) -> str:
-        """The stage of its request that it is; empty: none."""
+        """The request stage that the span covers, or empty if it is not a stage."""
         return str(self.attributes.get("kvnode.stage", ""))
 
     @property
     def operation(self) -> str:
-        """The store's operation that it is, as "put"; empty: none."""
+        """The store operation, such as "put", or empty if the span is not an operation."""
         if self.attributes.get("db.system.name") != "kvnode":
             return ""
         return str(self.attributes.get("db.operation.name", "")).lower()
 
     @property
     def consistency(self) -> str:
-        """As "strong"; empty where the operation has none."""
+        """The consistency, such as "strong", or empty if the operation has none."""
         return str(self.attributes.get("kvnode.consistency", ""))
 
     @property
     def shard(self) -> int | None:
-        """None: unknown."""
+        """The shard, or None if unknown."""
         value = self.attributes.get("kvnode.shard")
         return value if isinstance(value, int) and 0 <= value <= SHARD_MAX else None
 
     @property
     def batch_id(self) -> str:
-        """The group commit, or the SDK's batch, that it was part of; empty: none."""
+        """The id of the group commit or SDK batch that included the span, or empty."""
         return str(self.attributes.get("kvnode.batch.id", ""))
 
     @property
     def error(self) -> str:
-        """Why it failed, as "NO_LEADER" or "COMPARE_FAILED"; empty: it did not."""
+        """The error reason, such as "NO_LEADER" or "COMPARE_FAILED", or empty on success."""
         found = self.attributes.get("error.type") or self.attributes.get("db.response.status_code", "")
         return "" if found == "OK" else str(found) or ("error" if self.failed else "")
 
     def number(self, attribute: str) -> float:
-        """An attribute's value; 0 where there is none or it is not a number."""
+        """Return a numeric attribute, or 0 if it is missing or not a finite number."""
         value = self.attributes.get(attribute, 0)
         return value if isinstance(value, int | float) and math.isfinite(value) else 0
 
 
 def decode_line(line: str | bytes) -> Iterator[Span]:
-    """The spans of one line. Raises ValueError for a line that is damaged, NotTraces for one that holds something else."""
+    """Decode the spans in one line of OTLP JSON.
+
+    Raises:
+        NotTraces: The line is JSON but contains no traces.
+        ValueError: The line is corrupt.
+    """
     text = line.decode() if isinstance(line, bytes) else line
     try:
         message = json.loads(text, parse_constant=lambda name: None)
         if not isinstance(message, dict) or not isinstance(message.get("resourceSpans"), list):
-            raise NotTraces("no resourceSpans")
-        if _HALF_CHARACTER.search(text):
+            raise NotTraces("the message has no resourceSpans")
+        if _SURROGATE.search(text):
             json.dumps(message, ensure_ascii=False).encode()
-        return iter([span for resource in message["resourceSpans"] for span in _of_resource(resource)])
+        return iter([span for resource in message["resourceSpans"] for span in _resource_spans(resource)])
     except (AttributeError, KeyError, TypeError, RecursionError) as error:
-        raise ValueError(f"not as OTLP has it: {error!r}") from None
+        raise ValueError(f"invalid OTLP JSON: {error!r}") from None
 
 
-def _of_resource(message: Mapping[str, Any]) -> Iterator[Span]:
+def _resource_spans(message: Mapping[str, Any]) -> Iterator[Span]:
     resource = _attributes((message.get("resource") or {}).get("attributes"))
     service = str(resource.get("service.name", ""))
     instance = str(resource.get("service.instance.id", ""))
@@ -160,12 +164,12 @@ def _span(message: Mapping[str, Any], service: str, instance: str) -> Span:
 def _time_ns(value: object) -> int:
     number = int(str(value or 0))
     if not 0 <= number <= TIME_NS_MAX:
-        raise ValueError(f"{number} is no time")
+        raise ValueError(f"timestamp {number} is out of range")
     return number
 
 
 def _kind(value: object) -> str:
-    """From a number, or from a name as "SPAN_KIND_SERVER"; what nobody knows is unspecified."""
+    """Decode a span kind from a number or a name such as "SPAN_KIND_SERVER". Default to unspecified."""
     name = str(value).removeprefix("SPAN_KIND_").lower()
     number = int(name) if name.isdecimal() else KINDS.index(name) if name in KINDS else 0
     return KINDS[number] if number < len(KINDS) else KINDS[0]
@@ -176,12 +180,12 @@ def _attributes(pairs: Sequence[Mapping[str, Any]] | None) -> dict[str, Any]:
 
 
 def _value(value: Mapping[str, Any]) -> Any:
-    for kind, held in value.items():
+    for kind, content in value.items():
         if kind == "intValue":
-            return int(held)
+            return int(content)
         if kind == "arrayValue":
-            return [_value(each) for each in held.get("values") or ()]
+            return [_value(item) for item in content.get("values") or ()]
         if kind == "kvlistValue":
-            return _attributes(held.get("values"))
-        return held
+            return _attributes(content.get("values"))
+        return content
     return None

@@ -1,7 +1,11 @@
-"""All spans that were read, in a DuckDB in memory: filters, percentiles, groups.
+"""Stores spans in an in-memory DuckDB database for filtering, grouping and percentiles.
 
-Owns the tables. `spans` has a row a span; `requests` a row a request (`kvctl.traces.request`); `steps` how long each waited, by
-stage and node of its critical path; `waits` the same by stage, with a 0 for what it did not wait for. Users may query all.
+Users can query all tables with `kvctl trace sql`:
+
+- `spans` has one row per span.
+- `requests` has one row per request (see `kvctl.traces.request`).
+- `steps` has each request's time on the critical path, by stage and node.
+- `waits` has the same by stage only, including a 0 for each stage that the request did not wait for.
 """
 
 from __future__ import annotations
@@ -29,30 +33,33 @@ from kvctl.traces.tree import Trace, build
 
 CHUNK = 5_000
 TYPICAL_COUNT_MIN = 5
-"""Of fewer requests nobody can say what is usual."""
+"""The minimum number of requests from which a typical latency is computed."""
 
 _COLUMNS = {
-    "spans": """trace_id VARCHAR, span_id VARCHAR, parent_id VARCHAR, name VARCHAR, kind VARCHAR, service VARCHAR,
-        instance VARCHAR, node VARCHAR, stage VARCHAR, operation VARCHAR, consistency VARCHAR, batch_id VARCHAR, error VARCHAR,
-        shard INTEGER, start_ns BIGINT, end_ns BIGINT, duration_ns BIGINT, failed BOOLEAN, message VARCHAR, attributes JSON,
-        links JSON""",
-    "requests": """trace_id VARCHAR, span_id VARCHAR, operation VARCHAR, consistency VARCHAR, node VARCHAR, shard INTEGER,
-        start_ns BIGINT, duration_ns BIGINT, kept VARCHAR, error VARCHAR, attempts INTEGER, by_client BOOLEAN,
-        background BOOLEAN, worst_stage VARCHAR, worst_node VARCHAR, worst_ns BIGINT""",
+    "spans": """trace_id VARCHAR, span_id VARCHAR, parent_id VARCHAR, name VARCHAR, kind VARCHAR,
+        service VARCHAR, instance VARCHAR, node VARCHAR, stage VARCHAR, operation VARCHAR,
+        consistency VARCHAR, batch_id VARCHAR, error VARCHAR, shard INTEGER, start_ns BIGINT, end_ns BIGINT,
+        duration_ns BIGINT, failed BOOLEAN, message VARCHAR, attributes JSON, links JSON""",
+    "requests": """trace_id VARCHAR, span_id VARCHAR, operation VARCHAR, consistency VARCHAR, node VARCHAR,
+        shard INTEGER, start_ns BIGINT, duration_ns BIGINT, sampled_by VARCHAR, error VARCHAR,
+        attempts INTEGER, by_client BOOLEAN, background BOOLEAN, worst_stage VARCHAR, worst_node VARCHAR,
+        worst_ns BIGINT""",
     "steps": "trace_id VARCHAR, span_id VARCHAR, stage VARCHAR, node VARCHAR, ns BIGINT",
 }
-_OF_REQUEST = attrgetter(*(field.name for field in fields(Request)))
+_request_row = attrgetter(*(field.name for field in fields(Request)))
 _WAITS = """create view waits as
     select trace_id, span_id, stage, coalesce(sum(ns), 0)::bigint as ns
-    from requests cross join (select distinct stage from steps) left join steps using (trace_id, span_id, stage)
+    from requests cross join (select distinct stage from steps)
+    left join steps using (trace_id, span_id, stage)
     group by trace_id, span_id, stage"""
-_WHOLE = """trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed, message, attributes, links"""
-_USED_BY_OTHERS = """(parent_id = '' and starts_with(name, 'kvnode.'))
+_SPAN_FIELDS = """trace_id, span_id, parent_id, name, kind, start_ns, end_ns, service, instance, failed,
+    message, attributes, links"""
+_RELATED_SPANS = """(parent_id = '' and starts_with(name, 'kvnode.'))
     or (operation = 'batch' and kind in ('client', 'server'))"""
 
 
 class TraceStore:
-    """Spans to query; a `with` closes it."""
+    """A queryable collection of spans. Use it as a context manager to close the database."""
 
     def __init__(self) -> None:
         self._database = duckdb.connect(":memory:")
@@ -61,7 +68,7 @@ class TraceStore:
             self._database.execute(f"create table {table} ({columns}{key})")
         self._database.execute(_WAITS)
         self._analysed = True
-        self._known: Related | None = None
+        self._related_index: Related | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -72,13 +79,13 @@ class TraceStore:
         self._database.close()
 
     def add(self, spans: Iterable[Span]) -> int:
-        """Take spans, each (trace id, span id) once; how many were new."""
+        """Add spans, ignoring duplicates by (trace id, span id), and return the number added."""
         before = self._count()
         rows = (_row(span) for span in spans)
         while chunk := list(itertools.islice(rows, CHUNK)):
             self._insert("spans", list({row[:2]: row for row in chunk}.values()))
         self._analysed = False
-        self._known = None
+        self._related_index = None
         return self._count() - before
 
     def requests(
@@ -88,22 +95,22 @@ class TraceStore:
         order: str = "duration_ns desc",
         limit: int | None = None,
     ) -> list[Request]:
-        """Requests; `where` and `order` are SQL over the columns of `Request`."""
+        """Return the matching requests. `where` and `order` are SQL over the fields of `Request`."""
         columns = ", ".join(field.name for field in fields(Request))
         bound = f"limit {limit}" if limit is not None else ""
-        sql = f"select {columns} from requests where {where or 'true'} order by {order}, trace_id, span_id {bound}"
+        sql = (
+            f"select {columns} from requests where {where or 'true'} "
+            f"order by {order}, trace_id, span_id {bound}"
+        )
         return [Request(**row) for row in self.query(sql, parameters)]
 
     def count(self, where: str = "", parameters: Sequence[Any] = ()) -> int:
-        """How many requests there are."""
-        return int(
-            self.query(f"select count(*) as number from requests where {where or 'true'}", parameters)[0][
-                "number"
-            ]
-        )
+        """Return the number of requests that match `where`."""
+        (row,) = self.query(f"select count(*) as number from requests where {where or 'true'}", parameters)
+        return int(row["number"])
 
     def names(self, column: str) -> list[str]:
-        """All that a column of `requests` has; not the empty one."""
+        """Return the distinct non-empty values in a column of `requests`."""
         return [
             str(name)
             for (name,) in self._rows(f"select distinct {column} from requests where {column} <> ''")
@@ -112,7 +119,7 @@ class TraceStore:
     def slowest(
         self, where: str = "", parameters: Sequence[Any] = (), limit: int = 3
     ) -> list[tuple[Trace, Node]]:
-        """The slowest requests, each in its trace."""
+        """Return the slowest matching requests, each with its trace."""
         found = []
         for request in self.requests(where, parameters, limit=limit):
             trace = self.trace(request.trace_id)
@@ -120,56 +127,60 @@ class TraceStore:
         return found
 
     def explain(self, trace: Trace, request: Node) -> Explanation:
-        """Why a request of a trace took its time, compared with what is usual."""
+        """Explain a request's latency relative to similar requests in the store."""
         row = describe(trace, request, {})
         return explain(trace, request, self.typical(row.operation, row.consistency, row.by_client))
 
     def trace(self, trace_id: str) -> Trace:
-        """One trace, by the beginning of its id. Raises Failure when none or several begin so."""
+        """Return the trace whose id starts with `trace_id`. Raises CliError unless exactly one matches."""
         wanted = trace_id.strip().lower()
         found = self._rows(
             "select distinct trace_id from spans where starts_with(trace_id, ?) order by 1 limit 4", [wanted]
         )
         if not found or not wanted:
-            hint = "kvctl trace list shows those that are known"
-            raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"no trace begins with {wanted!r}", hint)
+            hint = "run kvctl trace list to see the available traces"
+            raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"no trace id starts with {wanted!r}", hint)
         if len(found) > 1:
-            few = ", ".join(row[0][: len(wanted) + 6] for row in found[:3])
+            examples = ", ".join(row[0][: len(wanted) + 6] for row in found[:3])
             raise usage(
-                f"several traces begin with {wanted!r}: {few}{', …' if len(found) > 3 else ''}",
-                "give more of the id",
+                f"several trace ids start with {wanted!r}: {examples}{', …' if len(found) > 3 else ''}",
+                "use a longer prefix",
             )
         return build(self._spans("where trace_id = ?", found[0]), self._related())
 
     def traces(self) -> Iterator[Trace]:
-        """All traces, one after the other."""
+        """Yield all traces in order of their ids."""
         related = self._related()
         for _, spans in itertools.groupby(self._spans("order by trace_id"), key=lambda span: span.trace_id):
             yield build(spans, related)
 
     def typical(self, operation: str, consistency: str, by_client: bool = True) -> Typical | None:
-        """What is usual for its kind, as clients or as nodes see it; None where there are too few. Of sampled requests where
-        there are enough of them: the others were kept because they were not usual.
+        """Return the median latency for a kind of request, or None if there are too few requests.
+
+        Randomly sampled requests are preferred, because the others were traced for being unusual.
         """
         self.analyse()
         kind = "operation = ? and consistency = ? and by_client = ?"
         parameters = [operation, consistency, by_client]
-        for kept in ("kept = 'sampled'", "true"):
-            chosen = f"requests where {kind} and error = '' and not background and {kept}"
+        for sampling in ("sampled_by = 'sampled'", "true"):
+            chosen = f"requests where {kind} and error = '' and not background and {sampling}"
             ((count, median_ns),) = self._rows(
                 f"select count(*), quantile_disc(duration_ns, 0.5) from {chosen}", parameters
             )
             if count >= TYPICAL_COUNT_MIN:
                 stages = self._rows(
-                    f"""select stage, quantile_disc(ns, 0.5) from waits semi join (from {chosen}) using (trace_id, span_id)
-                    group by stage""",
+                    f"""select stage, quantile_disc(ns, 0.5)
+                    from waits semi join (from {chosen}) using (trace_id, span_id) group by stage""",
                     parameters,
                 )
                 return Typical(count, median_ns, dict(stages))
         return None
 
     def samples(self, where: str = "", parameters: Sequence[Any] = ()) -> dict[Kind, Samples]:
-        """Durations of requests by kind, to compare; `where` as for `requests`. Background work is none."""
+        """Return the durations of the matching requests by kind, for `diff.compare`.
+
+        Excludes background work.
+        """
         found: dict[Kind, Samples] = defaultdict(Samples)
         chosen = f"(from requests where not background and ({where or 'true'}))"
         kind = "operation, consistency, by_client"
@@ -177,20 +188,24 @@ class TraceStore:
             f"select {kind}, list(duration_ns) as ns from {chosen} group by all", parameters
         ):
             found[row["operation"], row["consistency"], row["by_client"]].whole = row["ns"]
-        stages = f"select {kind}, stage, list(ns) as ns from waits join {chosen} using (trace_id, span_id) group by all"
+        stages = f"""select {kind}, stage, list(ns) as ns
+            from waits join {chosen} using (trace_id, span_id) group by all"""
         for row in self.query(stages, parameters):
             if any(row["ns"]):
                 found[row["operation"], row["consistency"], row["by_client"]].stages[row["stage"]] = row["ns"]
         return found
 
     def paths(self, where: str = "", parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
-        """Of the critical paths of requests together, by stage and node: share, mean_ns a request, frequency (the share of
-        requests that waited for it), and how many requests there are. The greatest share first.
+        """Aggregate the critical paths of the matching requests by stage and node, largest share first.
+
+        Each row has `stage`, `node`, `share` of the total time, `mean_ns` per request, `frequency` (the
+        fraction of requests that waited for it) and `requests` (the number of matching requests).
         """
         return self.query(
             f"""with chosen as (from requests where {where or "true"}),
             whole as (select count(*) as requests, sum(duration_ns) as ns from chosen)
-            select stage, steps.node, sum(steps.ns) / whole.ns as share, sum(steps.ns) / whole.requests as mean_ns,
+            select stage, steps.node, sum(steps.ns) / whole.ns as share,
+              sum(steps.ns) / whole.requests as mean_ns,
               count(distinct (trace_id, span_id)) / whole.requests as frequency, whole.requests
             from steps semi join chosen using (trace_id, span_id), whole
             group by stage, steps.node, whole.ns, whole.requests order by share desc, stage, steps.node""",
@@ -198,18 +213,19 @@ class TraceStore:
         )
 
     def query(self, sql: str, parameters: Sequence[Any] = ()) -> list[dict[str, Any]]:
-        """Rows by column, of a query over the tables. Raises a usage failure with DuckDB's words."""
+        """Run a SQL query and return its rows as dicts. Raises CliError with DuckDB's message if it fails."""
         self.analyse()
         try:
             cursor = self._database.execute(sql, list(parameters))
             names = [column[0] for column in cursor.description or ()]
             return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
         except duckdb.Error as error:
-            said = "; ".join(
+            message = "; ".join(
                 line.strip() for line in str(error).split("\n\n")[0].splitlines() if line.strip()
             )
             raise usage(
-                f"the query failed: {said}", "tables: spans, requests, steps, waits; describe requests"
+                f"the query failed: {message}",
+                "the tables are spans, requests, steps and waits; 'describe TABLE' lists the columns",
             ) from None
 
     def _count(self) -> int:
@@ -219,33 +235,34 @@ class TraceStore:
         return self._database.execute(sql, list(parameters)).fetchall()
 
     def _insert(self, table: str, rows: Sequence[Sequence[Any]]) -> None:
-        """Many rows at once, as one JSON text: no version of DuckDB is slow to take it."""
+        """Insert rows as a single JSON document, which is fast in every DuckDB version."""
         columns = dict(column.split() for column in _COLUMNS[table].split(","))
         form = json.dumps([columns]).replace("JSON", "VARCHAR")
         text = json.dumps([dict(zip(columns, row, strict=True)) for row in rows])
-        known = "or ignore " if table == "spans" else ""
+        on_conflict = "or ignore " if table == "spans" else ""
         self._database.execute(
-            f"insert {known}into {table} select unnest(from_json(?, '{form}'), recursive := true)", [text]
+            f"insert {on_conflict}into {table} select unnest(from_json(?, '{form}'), recursive := true)",
+            [text],
         )
 
     def _spans(self, rest: str, parameters: Sequence[Any] = ()) -> Iterator[Span]:
-        cursor = self._database.cursor().execute(f"select {_WHOLE} from spans {rest}", list(parameters))
+        cursor = self._database.cursor().execute(f"select {_SPAN_FIELDS} from spans {rest}", list(parameters))
         while rows := cursor.fetchmany(CHUNK):
-            for *plain, attributes, links in rows:
+            for *scalars, attributes, links in rows:
                 given: list[Any] = [
-                    *plain,
+                    *scalars,
                     json.loads(attributes),
                     tuple(Link(*link) for link in json.loads(links)),
                 ]
                 yield Span(*given)
 
     def _related(self) -> Related:
-        if self._known is None:
-            self._known = Related(self._spans(f"where {_USED_BY_OTHERS}"))
-        return self._known
+        if self._related_index is None:
+            self._related_index = Related(self._spans(f"where {_RELATED_SPANS}"))
+        return self._related_index
 
     def analyse(self) -> None:
-        """Fill `requests` and `steps` anew, if spans came since; whoever asks for them needs not call it."""
+        """Rebuild `requests` and `steps` if spans were added. Queries call this automatically."""
         if self._analysed:
             return
         for table in ("requests", "steps"):
@@ -255,28 +272,36 @@ class TraceStore:
             found = [
                 (trace, node, by_part(critical_path(node))) for trace in chunk for node in trace.requests()
             ]
-            self._insert("requests", [_OF_REQUEST(describe(*one)) for one in found])
+            self._insert("requests", [_request_row(describe(*request)) for request in found])
             ids = [(trace.trace_id, node.span.span_id, parts) for trace, node, parts in found]
             self._insert(
                 "steps",
-                [(*one, part.stage, part.where, ns) for *one, parts in ids for part, ns in parts.items()],
+                [(*key, part.stage, part.where, ns) for *key, parts in ids for part, ns in parts.items()],
             )
         self._analysed = True
 
 
 def _row(span: Span) -> tuple[Any, ...]:
     return (
-        *(
-            span.trace_id,
-            span.span_id,
-            span.parent_id,
-            span.name,
-            span.kind,
-            span.service,
-            span.instance,
-            span.node,
-        ),
-        *(span.stage, span.operation, span.consistency, span.batch_id, span.error, span.shard),
-        *(span.start_ns, span.end_ns, span.duration_ns, span.failed, span.message),
-        *(json.dumps(span.attributes), json.dumps([(link.trace_id, link.span_id) for link in span.links])),
+        span.trace_id,
+        span.span_id,
+        span.parent_id,
+        span.name,
+        span.kind,
+        span.service,
+        span.instance,
+        span.node,
+        span.stage,
+        span.operation,
+        span.consistency,
+        span.batch_id,
+        span.error,
+        span.shard,
+        span.start_ns,
+        span.end_ns,
+        span.duration_ns,
+        span.failed,
+        span.message,
+        json.dumps(span.attributes),
+        json.dumps([(link.trace_id, link.span_id) for link in span.links]),
     )

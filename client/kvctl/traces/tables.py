@@ -1,7 +1,4 @@
-"""How answers about traces look: tables for people, plain values for programs.
-
-Owns no analysis: it gets what the others found. Durations of programs are milliseconds.
-"""
+"""Formats the results of trace analysis as tables and as JSON. Durations in JSON are milliseconds."""
 
 from __future__ import annotations
 
@@ -24,25 +21,24 @@ from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import draw, rows
 
 ID_SHOWN = 12
-"""Digits of a trace id in a table."""
+"""The number of trace id digits shown in a table."""
 SHARE_SHOWN_MIN = 0.001
-"""Of all critical paths, in a table."""
+"""Parts with a smaller share of the aggregated critical paths are omitted from the table."""
 STAGES_SHOWN = 6
-"""Of a difference, in a table."""
+"""The maximum number of stages in the table of a comparison."""
 
 
 def request_json(request: Request) -> dict[str, Any]:
-    """For programs."""
     return {
         "trace_id": request.trace_id,
         "span_id": request.span_id,
-        "began": time_text(request.start_ns // MS),
+        "started_at": time_text(request.start_ns // MS),
         "operation": request.operation,
         "consistency": request.consistency,
         "duration_ms": _ms(request.duration_ns),
         "node": request.node,
         "shard": request.shard,
-        "kept": request.kept,
+        "sampled_by": request.sampled_by,
         "error": request.error,
         "attempts": request.attempts,
         "by_client": request.by_client,
@@ -51,25 +47,25 @@ def request_json(request: Request) -> dict[str, Any]:
 
 
 def requests_table(requests: Sequence[Request]) -> Table:
-    """One row a request."""
     table = [
         [
-            *(one.trace_id[:ID_SHOWN], time_text(one.start_ns // MS), one.operation, one.consistency),
-            *(
-                duration_words(one.duration_ns),
-                one.node,
-                "" if one.shard is None else one.shard,
-                one.error or one.kept,
-            ),
-            f"{duration_words(one.worst_ns)} {wait_words(one.worst_stage, one.worst_node)}"
-            if one.worst_ns
+            request.trace_id[:ID_SHOWN],
+            time_text(request.start_ns // MS),
+            request.operation,
+            request.consistency,
+            duration_words(request.duration_ns),
+            request.node,
+            "" if request.shard is None else request.shard,
+            request.error or request.sampled_by,
+            f"{duration_words(request.worst_ns)} {wait_words(request.worst_stage, request.worst_node)}"
+            if request.worst_ns
             else "",
         ]
-        for one in requests
+        for request in requests
     ]
     headers = [
         "trace",
-        "began",
+        "start",
         "operation",
         "consistency",
         "time",
@@ -78,11 +74,10 @@ def requests_table(requests: Sequence[Request]) -> Table:
         "outcome",
         "longest part",
     ]
-    return Table(headers, table, right="time shard", wide="began consistency shard")
+    return Table(headers, table, right="time shard", wide="start consistency shard")
 
 
 def trace_json(trace: Trace, explanations: Sequence[Explanation]) -> dict[str, Any]:
-    """A whole trace for programs."""
     return {
         "trace_id": trace.trace_id,
         "spans": [
@@ -106,7 +101,7 @@ def trace_json(trace: Trace, explanations: Sequence[Explanation]) -> dict[str, A
 
 
 def trace_parts(trace: Trace, explanations: Sequence[Explanation]) -> list[Part]:
-    """A waterfall, why it took so long, and what else has to do with it."""
+    """Return the text output for a trace: its waterfall, its explanations and its related spans."""
 
     def waterfall(width: int) -> str:
         console = Console(width=width)
@@ -114,7 +109,7 @@ def trace_parts(trace: Trace, explanations: Sequence[Explanation]) -> list[Part]
             console.print(draw(trace, width), end="")
         return drawn.get().removesuffix("\n")
 
-    title = f"trace {trace.trace_id}, begun {time_text(trace.roots[0].start_ns // MS)}"
+    title = f"trace {trace.trace_id}, started {time_text(trace.roots[0].start_ns // MS)}"
     parts: list[Part] = [
         title,
         Renderable(waterfall, width=100),
@@ -124,7 +119,6 @@ def trace_parts(trace: Trace, explanations: Sequence[Explanation]) -> list[Part]
 
 
 def _related_table(trace: Trace) -> Table:
-    """Spans of other traces that have to do with it."""
     begin_ns = trace.roots[0].start_ns
     table = [
         [
@@ -136,18 +130,16 @@ def _related_table(trace: Trace) -> Table:
         ]
         for span in trace.related
     ]
-    return Table(["related", "node", "began", "time", "details"], table, right="began time")
+    return Table(["related", "node", "start", "time", "details"], table, right="start time")
 
 
 def _details(span: Span) -> str:
-    """What a person wants of a span's attributes."""
-    own = {
-        name: value
+    """Format the span's `kvnode.*` attributes, except for the stage."""
+    return ", ".join(
+        f"{name.removeprefix('kvnode.')} {value}"
         for name, value in span.attributes.items()
         if name.startswith("kvnode.") and name != "kvnode.stage"
-    }
-    told = {name.removeprefix("kvnode."): value for name, value in own.items()}
-    return ", ".join(f"{name} {value}" for name, value in told.items())
+    )
 
 
 def _related_json(span: Span) -> dict[str, Any]:
@@ -155,38 +147,37 @@ def _related_json(span: Span) -> dict[str, Any]:
         "trace_id": span.trace_id,
         "name": span.name,
         "node": span.node,
-        "began": time_text(span.start_ns // MS),
+        "started_at": time_text(span.start_ns // MS),
         "duration_ms": _ms(span.duration_ns),
         "attributes": dict(span.attributes),
     }
 
 
-def explanation_json(one: Explanation) -> dict[str, Any]:
-    """For programs."""
+def explanation_json(explanation: Explanation) -> dict[str, Any]:
     return {
-        "trace_id": one.trace_id,
-        "operation": one.operation,
-        "duration_ms": _ms(one.duration_ns),
-        "typical_ms": None if one.typical_ns is None else _ms(one.typical_ns),
-        "error": one.error,
+        "trace_id": explanation.trace_id,
+        "operation": explanation.operation,
+        "duration_ms": _ms(explanation.duration_ns),
+        "typical_ms": None if explanation.typical_ns is None else _ms(explanation.typical_ns),
+        "error": explanation.error,
         "parts": [
             {
                 "stage": share.part.stage,
                 "node": share.part.where,
                 "ms": _ms(share.ns),
                 "typical_ms": None if share.typical_ns is None else _ms(share.typical_ns),
-                "words": share.words,
+                "description": share.words,
             }
-            for share in one.shares
+            for share in explanation.shares
         ],
-        "causes": list(one.causes),
-        "text": one.text,
+        "causes": list(explanation.causes),
+        "text": explanation.text,
     }
 
 
 def path_json(trace: Trace, request: Node, steps: Sequence[Step]) -> dict[str, Any]:
-    """A critical path for programs."""
-    plain = [
+    """Return the critical path of one request as JSON."""
+    entries = [
         {
             "stage": step.part.stage,
             "node": step.part.where,
@@ -196,26 +187,30 @@ def path_json(trace: Trace, request: Node, steps: Sequence[Step]) -> dict[str, A
         }
         for step in steps
     ]
-    return {"trace_id": trace.trace_id, "duration_ms": _ms(request.duration_ns), "steps": plain}
+    return {"trace_id": trace.trace_id, "duration_ms": _ms(request.duration_ns), "steps": entries}
 
 
 def path_table(trace: Trace, request: Node, steps: Sequence[Step]) -> Table:
-    """One row a step."""
+    """Return the critical path of one request as a table with one row per step."""
     table = [
         [
-            *(f"{(step.start_ns - request.start_ns) / MS:.2f}", duration_words(step.self_ns)),
-            *(f"{step.self_ns / max(request.duration_ns, 1):.1%}", step.part.stage, step.part.where),
+            f"{(step.start_ns - request.start_ns) / MS:.2f}",
+            duration_words(step.self_ns),
+            f"{step.self_ns / max(request.duration_ns, 1):.1%}",
+            step.part.stage,
+            step.part.where,
             wait_words(step.part.stage, step.part.where, step.node.span.node or "the client"),
         ]
         for step in steps
     ]
     title = f"{request.span.name}, {duration_words(request.duration_ns)}, trace {trace.trace_id}"
-    return Table(["at ms", "self", "share", "stage", "node", "what"], table, title, right="at ms self share")
+    headers = ["at ms", "self", "share", "stage", "node", "activity"]
+    return Table(headers, table, title, right="at ms self share")
 
 
 def paths_json(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Many critical paths for programs: rows of `TraceStore.paths`."""
-    plain = [
+    """Return the aggregated critical paths from `TraceStore.paths` as JSON."""
+    entries = [
         {
             "stage": row["stage"],
             "node": row["node"],
@@ -225,42 +220,42 @@ def paths_json(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         }
         for row in parts
     ]
-    return {"requests": parts[0]["requests"] if parts else 0, "parts": plain}
+    return {"requests": parts[0]["requests"] if parts else 0, "parts": entries}
 
 
 def paths_table(parts: Sequence[Mapping[str, Any]]) -> Table:
-    """One row a stage and node."""
+    """Return the aggregated critical paths from `TraceStore.paths` as a table."""
     table = [
         [
-            *(
-                f"{row['share']:.1%}",
-                duration_words(row["mean_ns"]),
-                f"{row['frequency']:.0%}",
-                row["stage"],
-                row["node"],
-            ),
+            f"{row['share']:.1%}",
+            duration_words(row["mean_ns"]),
+            f"{row['frequency']:.0%}",
+            row["stage"],
+            row["node"],
             wait_words(row["stage"], row["node"]),
         ]
         for row in parts
         if row["share"] >= SHARE_SHOWN_MIN
     ]
     title = f"Critical paths of {parts[0]['requests']:,} requests"
-    return Table(["share", "mean", "in", "stage", "node", "what"], table, title, right="share mean in")
+    headers = ["share", "mean", "requests", "stage", "node", "activity"]
+    return Table(headers, table, title, right="share mean requests")
 
 
 def difference_parts(found: Sequence[Difference]) -> list[Part]:
-    """Of each kind a sentence and a table."""
+    """Return a sentence and a table for each kind of request."""
     parts: list[Part] = []
-    for at, one in enumerate(found):
-        table = [_change_row(change, one.has_reasons) for change in (one.whole, *one.stages[:STAGES_SHOWN])]
+    for at, difference in enumerate(found):
+        changes = (difference.whole, *difference.stages[:STAGES_SHOWN])
+        table = [_change_row(change, difference.has_reasons) for change in changes]
         headers = ["stage", "count", "p50", "p95", "p99", "mean", "Δ p50", "of change", "verdict"]
         table_shown = Table(headers, table, right="count p50 p95 p99 mean", wide="count p95 mean")
-        parts += [("\n" if at else "") + one.text, table_shown]
+        parts += [("\n" if at else "") + difference.text, table_shown]
     return parts
 
 
 def _change_row(change: Change, has_reasons: bool) -> list[object]:
-    """`has_reasons`: whether to show its share."""
+    """Return the table row for a change. Its share is shown only if `has_reasons` is true."""
 
     def both(name: str) -> str:
         return " → ".join(
@@ -269,12 +264,11 @@ def _change_row(change: Change, has_reasons: bool) -> list[object]:
 
     delta = signed_words(change.delta_ns) + (f" ({change.ratio - 1:+.0%})" if change.ratio else "")
     counts = f"{change.before.count:,} → {change.after.count:,}"
-    whole = [change.stage or "whole", counts, both("p50"), both("p95"), both("p99"), both("mean"), delta]
+    whole = [change.stage or "total", counts, both("p50"), both("p95"), both("p99"), both("mean"), delta]
     return [*whole, f"{change.share:.0%}" if change.stage and has_reasons else "", str(change.verdict)]
 
 
-def difference_json(one: Difference) -> dict[str, Any]:
-    """For programs."""
+def difference_json(difference: Difference) -> dict[str, Any]:
 
     def figures(side: Figures) -> dict[str, Any]:
         return {"count": side.count} | {
@@ -282,10 +276,10 @@ def difference_json(one: Difference) -> dict[str, Any]:
         }
 
     return {
-        "operation": one.operation,
-        "consistency": one.consistency,
-        "by_client": one.by_client,
-        "text": one.text,
+        "operation": difference.operation,
+        "consistency": difference.consistency,
+        "by_client": difference.by_client,
+        "text": difference.text,
         "stages": [
             {
                 "stage": change.stage,
@@ -296,13 +290,13 @@ def difference_json(one: Difference) -> dict[str, Any]:
                 "share_of_change": round(change.share, 4),
                 "verdict": str(change.verdict),
             }
-            for change in (one.whole, *one.stages)
+            for change in (difference.whole, *difference.stages)
         ],
     }
 
 
 def plain_value(value: Any) -> Any:
-    """A value as JSON can have it."""
+    """Return `value` if JSON can represent it, and its string form otherwise."""
     return value if isinstance(value, str | int | float | bool | list | dict | None) else str(value)
 
 

@@ -1,14 +1,13 @@
-"""One trace as a tree: who waited for whom, and for how long.
+"""Assembles the spans of one trace into a tree and corrects for clock skew.
 
-Owns the shape: parents and children, clocks, and what is missing. A child of another process is moved into its parent, as
-Jaeger's adjuster of clock skew does. What no process can measure by itself is `kvctl.traces.derive`'s. Pure: spans in, nodes
-out.
+A child from another process is shifted to lie within its parent, as Jaeger's clock skew adjuster does.
+`kvctl.traces.derive` then adds the work that no single process can measure.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from kvctl.traces.derive import derive, insert_batches, nest_operations
@@ -16,32 +15,32 @@ from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_background
 from kvctl.traces.span import Span
 
-STAGES_OF_CLIENTS = ("client.discover", "client.queue", "client.call", "client.resume", "client.backoff")
-_OTHERS_WORK = ("prepare", "decide", "collect", "acks", "read_index")
-"""Stages whose remote spans are other requests than the one that the client asked for."""
-_BESIDE = ("append", "resolve")
-"""Work that its parent does not wait for as such: a quorum waits for some appends, nobody for a transaction's resolution."""
+_SUBREQUEST_STAGES = ("prepare", "decide", "shard_reads", "ack_wait", "read_index")
+"""Stages whose remote spans are internal requests, not the client's request being served."""
+_CONCURRENT_STAGES = ("append", "resolve")
+"""Work that does not block its parent. A quorum waits for only some appends, and nothing awaits a resolve."""
 
 
 @dataclass(slots=True)
 class Trace:
-    """All that is known of one trace."""
+    """The span tree of one trace, with related spans from other traces."""
 
     trace_id: str
     roots: list[Node]
-    """The longest first: a client's span if it was recorded, else what the nodes know."""
+    """The roots, longest first. A root is the client's span if it was recorded, and a server span otherwise.
+    """
     related: list[Span] = field(default_factory=list)
-    """Spans of other traces that have to do with it: group commits, elections, later replication; by start."""
+    """Related spans, such as group commits, elections and later replication, sorted by start time."""
     missing_parents: int = 0
-    """Spans that are not there, and are named as parents."""
+    """The number of spans that are referenced as parents but were not found."""
 
     def walk(self) -> Iterator[Node]:
-        """All nodes, parents first."""
+        """Yield all tree nodes, parents first."""
         for root in self.roots:
             yield from root.walk()
 
     def requests(self) -> list[Node]:
-        """The operations that somebody asked for: those that are not part of another one; the longest first."""
+        """Return the top-level operations and background work, longest first."""
         found = [node for root in self.roots for node in _topmost(root)]
         return sorted(found, key=lambda node: -node.duration_ns)
 
@@ -55,16 +54,16 @@ def _topmost(node: Node) -> Iterator[Node]:
 
 
 def served(node: Node) -> Node | None:
-    """The operation on the node that served a request in the end: after retries and forwards. None: not recorded."""
+    """Return the server operation that finally served a request after retries and forwarding, if recorded."""
     found = node if node.is_operation and node.span.node else None
     for child in node.children:
-        if not child.concurrent and child.stage not in _OTHERS_WORK:
+        if not child.concurrent and child.stage not in _SUBREQUEST_STAGES:
             found = served(child) or found
     return found
 
 
 def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
-    """The tree of one trace's spans (at least one). Duplicates count once."""
+    """Build the tree from the spans of one trace. `spans` must not be empty, and duplicates count once."""
     related = related or Related()
     by_id = {span.span_id: span for span in spans}
     nodes = {span_id: _node(span) for span_id, span in by_id.items()}
@@ -74,9 +73,8 @@ def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
     roots = [node for node in nodes.values() if node.span.parent_id not in nodes]
     reached: set[str] = set()
     for root in [*roots, *nodes.values()]:
-        if (
-            root.span.span_id not in reached
-        ):  # of damaged spans that are each other's parents, the first is a root
+        # Corrupt spans can form a parent cycle. The first span of a cycle becomes a root.
+        if root.span.span_id not in reached:
             if root not in roots:
                 roots.append(root)
             _attach(root, children, reached)
@@ -105,7 +103,7 @@ def _stage(span: Span) -> str:
 
 
 def _attach(root: Node, children: dict[str, list[Node]], reached: set[str]) -> None:
-    """Give nodes their children, from the root down; nobody twice."""
+    """Attach the descendants of `root`, skipping spans that are already in `reached`."""
     reached.add(root.span.span_id)
     waiting = [root]
     while waiting:
@@ -113,7 +111,7 @@ def _attach(root: Node, children: dict[str, list[Node]], reached: set[str]) -> N
         for child in children.get(node.span.span_id, ()):
             if child.span.span_id not in reached:
                 reached.add(child.span.span_id)
-                child.concurrent = child.stage in _BESIDE or (
+                child.concurrent = child.stage in _CONCURRENT_STAGES or (
                     node.is_operation and child.span.kind == "client"
                 )
                 node.children.append(child)
@@ -121,7 +119,7 @@ def _attach(root: Node, children: dict[str, list[Node]], reached: set[str]) -> N
 
 
 def _align(node: Node, shift_ns: int) -> None:
-    """Move a node, and with it what its process did below; what other processes did, into their parents."""
+    """Shift a node and its descendants of the same process. Align other descendants with their parents."""
     node.start_ns += shift_ns
     node.end_ns += shift_ns
     for child in node.children:
@@ -129,47 +127,13 @@ def _align(node: Node, shift_ns: int) -> None:
 
 
 def _skew(parent: Node, child: Node) -> int:
-    """By how much a child of another process must move to lie within its parent, nanoseconds. It goes to the middle, as if
-    the ways there and back took equally long; one that began in time and lasted longer was left by its caller, and stays.
+    """Return the shift in nanoseconds that puts a child from another process within its parent.
+
+    The child is centred, which assumes equal network delays in both directions. A child that starts after its
+    parent and lasts longer is not shifted, because its caller stopped waiting for it.
     """
     if parent.start_ns <= child.start_ns and (
         child.end_ns <= parent.end_ns or child.duration_ns > parent.duration_ns
     ):
         return 0
     return parent.start_ns + max(parent.duration_ns - child.duration_ns, 0) // 2 - child.start_ns
-
-
-@dataclass(frozen=True, slots=True)
-class Coverage:
-    """How much of an operation's time its stages explain."""
-
-    node: Node
-    covered_ns: int
-
-    @property
-    def share(self) -> float:
-        """Of the operation's duration; 1 is all of it."""
-        return self.covered_ns / self.node.duration_ns if self.node.duration_ns else 1.0
-
-
-def coverage(trace: Trace) -> Sequence[Coverage]:
-    """Of each operation, in clients (queue, call, pause) and on nodes (all stages), how much its stages cover."""
-    return [
-        Coverage(node, _covered_ns(node))
-        for node in trace.walk()
-        if node.is_operation and not node.concurrent and node.span.kind != "unspecified"
-    ]
-
-
-def _covered_ns(operation: Node) -> int:
-    wanted = STAGES_OF_CLIENTS if operation.span.kind == "client" else None
-    covered = 0
-    at = operation.start_ns
-    for child in sorted(operation.children, key=lambda child: child.start_ns):
-        if child.span.stage and not child.concurrent and (wanted is None or child.stage in wanted):
-            begin = max(child.start_ns, at)
-            end = min(child.end_ns, operation.end_ns)
-            if end > begin:
-                covered = covered + end - begin
-                at = end
-    return covered

@@ -1,6 +1,6 @@
-"""A trace on a terminal: a row a span, nested, with a bar where its time was.
+"""Draws a trace as a waterfall in the terminal, with one indented row and one time bar per span.
 
-Owns the layout, for any width. Rows are plain data first (`rows`), which programs get as JSON; drawing needs rich.
+`rows` returns the same rows as data, for JSON output and the HTML report.
 """
 
 from __future__ import annotations
@@ -23,31 +23,33 @@ EIGHTHS = " ▏▎▍▌▋▊▉█"
 BAR_WIDTH_MIN = 10
 NAME_WIDTH_MIN = 12
 ALIKE_MAX = 5
-"""Operations of one batch that are drawn."""
-NARROW = 60
-"""Characters; on a terminal with fewer nesting takes less of them."""
+"""The maximum number of same-named operations of one batch that are drawn."""
+NARROW_WIDTH = 60
+"""Terminals with fewer columns than this get a smaller indent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A node of the tree, as it is drawn."""
+    """One row of a waterfall."""
 
     depth: int
     name: str
     where: str
     start_ns: int
-    """From the beginning of the picture."""
+    """The offset from the start of the trace."""
     duration_ns: int
     critical_ns: int
-    """How long the request waited for just this; 0: it ran beside the critical path."""
+    """The time that this span itself, without its children, was on the critical path."""
     derived: bool
     concurrent: bool
     error: str
 
 
 def rows(trace: Trace, alike_max: int | None = None) -> list[Row]:
-    """All of a trace, in the order of a drawing. Of operations of one name in one place at most `alike_max`: those that the
-    request waited for, then the longest; a last row counts the others.
+    """Return the rows of a trace in display order.
+
+    At most `alike_max` sibling operations with the same name get a row: those on the critical path first,
+    then the longest. One more row counts the rest.
     """
     begin_ns = min(node.start_ns for node in trace.walk())
     waited = _waited(step for request in trace.requests() for step in critical_path(request))
@@ -55,7 +57,7 @@ def rows(trace: Trace, alike_max: int | None = None) -> list[Row]:
 
 
 def _waited(steps: Iterable[Step]) -> dict[int, int]:
-    """Time on the critical path by node."""
+    """Return the time on the critical path, keyed by the id() of each tree node."""
     sums: dict[int, int] = {}
     for step in steps:
         sums[id(step.node)] = sums.get(id(step.node), 0) + step.self_ns
@@ -66,7 +68,7 @@ def _rows(
     node: Node, depth: int, begin_ns: int, waited: dict[int, int], alike_max: int | None
 ) -> Iterator[Row]:
     if not (node.duration_ns or node.children or node.span.error):
-        return  # a stage that took no time is not news
+        return  # Omit empty stages.
     start_ns = node.start_ns - begin_ns
     name = node.stage if node.derived else node.span.name
     error = "" if node.derived else node.span.error
@@ -74,14 +76,14 @@ def _rows(
     yield Row(
         depth, name, node.where, start_ns, node.duration_ns, critical_ns, node.derived, node.concurrent, error
     )
-    left_out = _left_out(node.children, waited, alike_max)
+    omitted = _omitted(node.children, waited, alike_max)
     for child in node.children:
-        if id(child) not in left_out:
+        if id(child) not in omitted:
             yield from _rows(child, depth + 1, begin_ns, waited, alike_max)
-    for name, others in itertools.groupby(sorted(left_out.values(), key=_name), key=_name):
+    for name, others in itertools.groupby(sorted(omitted.values(), key=_name), key=_name):
         group = list(others)
-        first = min(one.start_ns for one in group)
-        last = max(one.end_ns for one in group)
+        first = min(sibling.start_ns for sibling in group)
+        last = max(sibling.end_ns for sibling in group)
         yield Row(
             depth + 1,
             f"… {len(group)} more {name}",
@@ -95,15 +97,19 @@ def _rows(
         )
 
 
-def _left_out(children: Iterable[Node], waited: dict[int, int], alike_max: int | None) -> dict[int, Node]:
-    """Operations beyond the limit, by identity."""
+def _omitted(children: Iterable[Node], waited: dict[int, int], alike_max: int | None) -> dict[int, Node]:
+    """Return the operations that exceed `alike_max`, keyed by id()."""
     found: dict[int, Node] = {}
     operations = sorted((child for child in children if child.is_operation), key=_name)
     for _, alike in itertools.groupby(operations if alike_max is not None else (), key=_name):
         ranked = sorted(
-            alike, key=lambda one: (-sum(waited.get(id(node), 0) for node in one.walk()), -one.duration_ns)
+            alike,
+            key=lambda sibling: (
+                -sum(waited.get(id(node), 0) for node in sibling.walk()),
+                -sibling.duration_ns,
+            ),
         )
-        found |= {id(one): one for one in ranked[alike_max:]}
+        found |= {id(sibling): sibling for sibling in ranked[alike_max:]}
     return found
 
 
@@ -112,7 +118,7 @@ def _name(node: Node) -> str:
 
 
 def bar(start_ns: int, duration_ns: int, whole_ns: int, width: int) -> str:
-    """A bar of `width` characters, fine to an eighth at its end; what took any time is visible."""
+    """Return a bar padded to `width` characters. It is never empty, and ends on an eighth of a character."""
     scale = width / max(whole_ns, 1)
     begin = min(int(start_ns * scale), width - 1)
     eighths = max(1, min(round((start_ns + duration_ns) * scale * 8), width * 8) - begin * 8)
@@ -121,13 +127,16 @@ def bar(start_ns: int, duration_ns: int, whole_ns: int, width: int) -> str:
 
 
 def draw(trace: Trace, width: int) -> RenderableType:
-    """The picture: span, node, duration, bar. Bold bars are on the critical path, dim rows were derived."""
+    """Return the waterfall as a table.
+
+    Bold bars are on the critical path; dim rows are derived or concurrent.
+    """
     from rich.table import Table
     from rich.text import Text
 
     shown = rows(trace, ALIKE_MAX)
     whole_ns = max(row.start_ns + row.duration_ns for row in shown)
-    indent = "  " if width >= NARROW else " "
+    indent = "  " if width >= NARROW_WIDTH else " "
     texts = [(_label(row, indent), printable(row.where), duration_words(row.duration_ns)) for row in shown]
     longest, node_width, time_width = (max(4, *map(len, column)) for column in zip(*texts, strict=True))
     gaps = 6
@@ -148,9 +157,9 @@ def draw(trace: Trace, width: int) -> RenderableType:
 
 
 def _label(row: Row, indent: str) -> str:
-    beside = "∥ " if row.concurrent else ""
+    marker = "∥ " if row.concurrent else ""
     error = f" ! {row.error}" if row.error else ""
-    return indent * row.depth + beside + printable(row.name.removeprefix("kvapi.v1.") + error)
+    return indent * row.depth + marker + printable(row.name.removeprefix("kvapi.v1.") + error)
 
 
 def _bar_style(row: Row) -> str:

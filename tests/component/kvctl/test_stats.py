@@ -106,8 +106,8 @@ def test_stats_show_all_nodes_side_by_side(run: Run, cluster: AdminCluster) -> N
     assert shown["strong writes p99"] == ["90.9 ms", "-", "-"]
     assert shown["strong reads p99"] == ["-", "-", "-"]
     assert shown["fullest queue"] == ["proposals 50 %"] * 3
-    assert shown["leads"] == ["1/2"] * 3
-    assert shown["suspects"] == ["none", "n3", "none"]
+    assert shown["shards led"] == ["1/2"] * 3
+    assert shown["suspected peers"] == ["none", "n3", "none"]
     assert shown["disk free"] == ["3.0 GiB"] * 3
 
 
@@ -144,7 +144,7 @@ def test_stats_of_a_node_that_does_not_answer_are_empty(
     assert "no answer" in out.splitlines()[2]
     assert [node["answers"] for node in plain["nodes"]] == [True, False, True]
     cluster.nodes["n3"].metrics = "no metrics"
-    assert "cannot be read" in run("stats", "-o", "json").json["nodes"][2]["error"]
+    assert "cannot parse" in run("stats", "-o", "json").json["nodes"][2]["error"]
     assert refused.code == 4
 
 
@@ -164,7 +164,7 @@ def test_stats_over_an_interval_show_what_happened_in_it(
         cluster.nodes["n1"].latency = latency([70, 80, 5])
 
     monkeypatch.setattr(stats.time, "sleep", pass_time)
-    out = run("stats", "--over", "10").out
+    out = run("stats", "--duration", "10").out
     shown = rows(out)
     assert "In 10.0 s" in out
     assert shown["requests"] == ["10.0/s", "10.0/s", "5.0/s"]

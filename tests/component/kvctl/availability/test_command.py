@@ -48,7 +48,7 @@ def table(text: str, first: str) -> list[list[str]]:
 def test_availability_shows_system_nodes_and_shards(run: Run, told: World) -> None:
     """Figures for each, as text."""
     out = run("availability").out
-    assert out.splitlines()[0].endswith("59.7 s, as n1, n2, n3 saw it")
+    assert out.splitlines()[0].endswith("59.7 s, observed by n1, n2, n3")
     nodes = {row[0]: row[1:] for row in table(out, "NODE")}
     assert nodes["n1"][:4] == ["ACTIVE", "100", "%", "0"]
     assert nodes["n1"][4:] == [">", "59.7", "s", "0"]
@@ -65,8 +65,8 @@ def test_availability_says_of_what_time_requests_are_counted(
 ) -> None:
     """Who started again in this time has lost its counts."""
     out = run("availability").out
-    assert "since each node's start: n1 1 min 0 s, n2 30.0 s, n3 1 min 0 s" in out
-    assert "(n2 lost its counts when it started again at 2023-11-14T22:13:50" in out
+    assert "since each started: n1 1 min 0 s, n2 30.0 s, n3 1 min 0 s" in out
+    assert "(n2 restarted at 2023-11-14T22:13:50" in out
     since = {
         node["name"]: node["requests_since"]["at_ms"]
         for node in run("availability", "-o", "json").json["nodes"]
@@ -74,7 +74,7 @@ def test_availability_says_of_what_time_requests_are_counted(
     assert since == {name: node.availability.started_ms for name, node in cluster.nodes.items()}
     for node in cluster.nodes.values():
         node.availability.started_ms = EPOCH_MS
-    assert "lost" not in run("availability").out
+    assert "counts are missing" not in run("availability").out
 
 
 def test_availability_draws_a_line_for_each(run: Run, told: World) -> None:
@@ -125,7 +125,7 @@ def test_availability_as_json_has_all_of_it(run: Run, told: World) -> None:
         ("n1", "NODE_FAILED"),
         ("n2", "TRANSFER"),
     ]
-    assert [led["leader"] for led in shard["led"]] == ["n2", "n1", "n2"]
+    assert [led["leader"] for led in shard["leaderships"]] == ["n2", "n1", "n2"]
     assert (found["system"]["failures"], found["nodes"][0]["mttr_ms"]) == (1, None)
     (puts,) = found["requests"]
     assert (puts["operation"], puts["consistency"], puts["answered"], puts["unanswered"]) == (
@@ -145,19 +145,19 @@ def test_availability_of_requests_says_what_counts_as_answered(run: Run, told: W
         *("put", "strong", "300", "3", "99.000", "%"),
         *("CANCELLED", "9,", "COMPARE_FAILED", "3,", "NO_LEADER", "3"),
     ]
-    assert "(COMPARE_FAILED: answers, too)" in out
-    assert "(CANCELLED: not counted, the caller gave up)" in out
+    assert "(COMPARE_FAILED: counted as answered)" in out
+    assert "(CANCELLED: not counted, because the caller cancelled the request)" in out
     assert "cluster.Status" not in out
 
 
 def test_availability_lists_outages_with_their_reasons(run: Run, told: World) -> None:
     """Of nodes and shards, the oldest first."""
     out = run("availability", "--outages").out
-    rows = table(out, "WHAT")
+    rows = table(out, "AFFECTED")
     assert sorted(row[0] for row in rows[:5]) == ["n2", "shard", "shard", "shard", "shard"]
     assert [row[:2] for row in rows if "planned" in row] == [rows[5][:2]] == [["shard", "0"]]
-    assert "n2 was FAILED, n1 leads" in out
-    assert "n1 handed over to n2" in out
+    assert "n2 failed, n1 was elected" in out
+    assert "n1 transferred leadership to n2" in out
 
 
 def test_availability_without_a_node_says_so_and_goes_on(
@@ -167,8 +167,8 @@ def test_availability_without_a_node_says_so_and_goes_on(
     cluster.nodes["n2"].refuses_availability = True
     result = run("availability")
     assert result.code == 0
-    assert "without n2's own record: " in result.err
-    assert "as n1, n3 saw it" in result.out
+    assert "the record of n2 is missing: " in result.err
+    assert "observed by n1, n3" in result.out
     assert [row[4] for row in table(result.out, "NODE") if row[0] == "n2"] == ["1"]
     assert run("availability", "-o", "json").json["missing"].keys() == {"n2"}
 
@@ -197,7 +197,7 @@ def test_availability_before_the_first_record_is_an_error(run: Run, told: World)
     """There is nothing to say of it."""
     result = run("availability", "--to", "2020-01-01")
     assert result.code == 2
-    assert "nothing is recorded of a time before 2020-01-01" in result.err
+    assert "no records exist before 2020-01-01" in result.err
 
 
 @pytest.mark.parametrize(
@@ -254,7 +254,7 @@ def test_availability_as_clients_saw_it_counts_their_operations(
         "STRONG",
         {"NO_LEADER": 1, "OK": 7},
     )
-    assert "Operations as clients saw them" in run("availability", *arguments).out
+    assert "Operations seen by clients" in run("availability", *arguments).out
 
 
 def test_availability_with_traces_of_nobody_says_so(run: Run, told: World, tmp_path: Path) -> None:
@@ -262,5 +262,5 @@ def test_availability_with_traces_of_nobody_says_so(run: Run, told: World, tmp_p
     path = tmp_path / "spans.jsonl"
     path.write_text("")
     result = run("availability", "--traces", str(path))
-    assert "no client's operation" in result.err
-    assert "as clients saw them" not in result.out
+    assert "no client operations" in result.err
+    assert "seen by clients" not in result.out

@@ -94,7 +94,7 @@ def test_report_of_a_file_is_one_page(run: Run, file: Path, tmp_path: Path) -> N
         "42 of 52 ms waiting for fsync on n2 (usually 0.52 ms); n3 was FAILED, so n2 was needed for the quorum."
         in text
     )
-    assert "Left out: files of traces do not tell" in text
+    assert "Trace files do not record" in text
 
 
 def test_report_for_programs_names_its_file(run: Run, file: Path, tmp_path: Path) -> None:
@@ -171,9 +171,9 @@ def test_report_without_one_node_names_it(run: Run, cluster: AdminCluster, tmp_p
     silent.silent_about = {"Latency"}
     result = run("report", "-o", str(target))
     assert result.code == 0
-    assert result.err.startswith("without n3: ")
+    assert result.err.startswith("no data for n3: ")
     seen = Seen(target.read_text())
-    assert "n3 did not answer" in seen.all("header")[0].text
+    assert "n3 did not respond" in seen.all("header")[0].text
     assert any(row.text.startswith("putstrong2,000") for row in seen.all("tr"))
 
 
@@ -187,7 +187,7 @@ def test_report_of_files_asks_the_cluster_only_if_it_is_named(
     assert "Left out" in target.read_text()
     run("report", str(file), "-e", cluster.endpoints, "-o", str(target))
     text = Seen(target.read_text()).all("main")[0].text
-    assert "Left out" not in text
+    assert "Trace files do not record" not in text
     assert "of 34 requests" in text
 
 
@@ -197,7 +197,7 @@ def test_report_of_files_goes_on_without_the_cluster(run: Run, file: Path, tmp_p
     result = run("report", str(file), "-e", f"127.0.0.1:{free_base_port(1)}", "-o", str(target))
     assert result.code == 0
     assert "the cluster" in result.err
-    assert "the cluster did not answer" in Seen(target.read_text()).all("header")[0].text
+    assert "the cluster did not respond" in Seen(target.read_text()).all("header")[0].text
 
 
 @pytest.mark.slow

@@ -88,7 +88,7 @@ def test_latency_of_traces_is_exact() -> None:
     with TraceStore() as store:
         store.add([*usual_puts(99), *slow_put().scene().spans])
         rows = {row.stage: row.summary for row in latency_of_traces(store)}
-        sampled = {row.stage: row.summary for row in latency_of_traces(store, kept="sampled")}
+        sampled = {row.stage: row.summary for row in latency_of_traces(store, sampled_by="sampled")}
     assert list(rows)[:3] == ["client", "client.queue", "client.call"]
     assert {summary.count for summary in rows.values()} == {100}
     assert rows["client"].max == pytest.approx(52_220)
@@ -122,7 +122,7 @@ def test_latency_command_asks_all_nodes(run: Run, cluster: AdminCluster) -> None
     assert lines[1].split() == [
         *("OPERATION", "CONSISTENCY", "STAGE", "COUNT", "AVERAGE", "MIN", "MAX", "P50", "P95", "P99", "P99.9")
     ]
-    assert lines[2].split()[:4] == ["put", "strong", "whole", "4"]
+    assert lines[2].split()[:4] == ["put", "strong", "total", "4"]
     assert lines[3].split()[:4] == ["put", "strong", "wal_write", "4"]
     assert len(lines) == 4
     assert len(run("latency", "--no-stages").out.splitlines()) == 3
@@ -134,10 +134,10 @@ def test_latency_command_names_who_does_not_answer(run: Run, cluster: AdminClust
     """Figures of the others, and who is missing, also for programs."""
     _serve(cluster, "n1", [1000])
     cluster.nodes["n3"].silent_about = ["Latency"] * 2
-    assert run("latency").out.splitlines()[0].endswith("; no answer: n3")
+    assert run("latency").out.splitlines()[0].endswith("; no response from n3")
     answer = run("latency", "-o", "json").json
     assert [one["node"] for one in answer["nodes"]] == ["n1", "n2"]
-    assert [one["node"] for one in answer["silent"]] == ["n3"]
+    assert [one["node"] for one in answer["unreachable"]] == ["n3"]
     assert answer["series"][0] == {
         "operation": "put",
         "consistency": "strong",
@@ -194,7 +194,7 @@ def test_latency_watch_goes_on_when_nobody_answers(
 
     monkeypatch.setattr("kvctl.commands.latency.time.sleep", sleep)
     lines = run("latency", "-w", "-o", "json").out.splitlines()
-    assert [sorted(one["node"] for one in json.loads(line)["silent"]) for line in lines] == [
+    assert [sorted(one["node"] for one in json.loads(line)["unreachable"]) for line in lines] == [
         ["n1", "n2", "n3"],
         [],
     ]
@@ -221,9 +221,9 @@ def test_latency_of_files_warns_of_what_was_kept_for_being_slow(run: Run, tmp_pa
     """Percentiles of such files lean to the slow; how to leave them out is said."""
     path = str(write(tmp_path / "traces.jsonl", [*usual_puts(20), *slow_put().scene().spans]))
     result = run("latency", path)
-    assert "1 of 21 were kept because they were slow" in result.err
-    assert "whole, client" in result.out
-    result = run("latency", path, "--kept", "sampled", "-o", "json")
+    assert "1 of 21 requests were traced because they were slow" in result.err
+    assert "total, client" in result.out
+    result = run("latency", path, "--sampled-by", "sampled", "-o", "json")
     assert result.err == ""
     assert {one["count"] for one in result.json["series"]} == {20}
 
@@ -232,4 +232,4 @@ def test_latency_options_that_contradict_are_refused(run: Run, tmp_path: Path) -
     """Files do not change while one watches; nodes keep histograms of all requests."""
     path = str(write(tmp_path / "traces.jsonl", usual_puts(1)))
     assert run("latency", path, "--watch").code == 2
-    assert run("latency", "--kept", "slow").code == 2
+    assert run("latency", "--sampled-by", "slow").code == 2

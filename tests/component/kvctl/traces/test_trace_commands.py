@@ -36,7 +36,7 @@ def test_list_shows_the_slowest_first_with_its_longest_part(run: Run, file: str)
     assert rows[1][0] == TRACE[:12]
     assert "42 ms waiting for fsync on n2" in result.out
     assert len(rows) == 3
-    assert result.err == "2 of 31; more with --limit\n"
+    assert result.err == "showing 2 of 31; use --limit to see more\n"
 
 
 def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -> None:
@@ -47,13 +47,13 @@ def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -
         {
             "trace_id": TRACE,
             "span_id": answer["requests"][0]["span_id"],
-            "began": "2023-11-14T22:13:20.000Z",
+            "started_at": "2023-11-14T22:13:20.000Z",
             "operation": "put",
             "consistency": "strong",
             "duration_ms": 52.22,
             "node": "n1",
             "shard": 3,
-            "kept": "slow",
+            "sampled_by": "slow",
             "error": "",
             "attempts": 1,
             "by_client": True,
@@ -65,7 +65,8 @@ def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -
 def test_list_takes_filters(run: Run, file: str) -> None:
     """Each narrows, and none found is said, not an error."""
     assert [
-        one["trace_id"] for one in run("trace", "list", file, "--kept", "slow", "-o", "json").json["requests"]
+        one["trace_id"]
+        for one in run("trace", "list", file, "--sampled-by", "slow", "-o", "json").json["requests"]
     ] == [TRACE]
     assert (
         run("trace", "list", file, "--min-ms", "5", "--node", "n1", "--operation", "put", "-o", "json").json[
@@ -78,17 +79,15 @@ def test_list_takes_filters(run: Run, file: str) -> None:
     assert (result.code, result.out, result.err) == (
         0,
         "",
-        "none of the 31 requests that left spans failed\n",
+        "none of the 31 traced requests failed\n",
     )
     assert run("trace", "explain", file, "--errors").err == result.err
-    assert "is one of these" in run("trace", "critical-path", file, "--operation", "get").err
+    assert "matches the filter" in run("trace", "critical-path", file, "--operation", "get").err
 
 
 def test_list_of_nodes_without_spans_says_which_they_keep(run: Run, cluster: AdminCluster) -> None:
     """Tracing is always on: that no request failed is good news, and no question."""
-    assert run("trace", "list", "--errors").err.startswith(
-        "no request failed, as far as is known: nodes keep"
-    )
+    assert run("trace", "list", "--errors").err.startswith("no failed requests found: nodes keep")
     assert "tracing.sample_ratio" in run("trace", "list").err
 
 
@@ -110,13 +109,13 @@ def test_list_tells_of_damaged_lines(run: Run, tmp_path: Path, file: str) -> Non
         end.write('{"resourceSpans":[{"reso')
     result = run("trace", "list", file, "-n", "1")
     assert result.code == 0
-    assert "1 damaged line skipped" in result.err
+    assert "skipped 1 corrupt line" in result.err
 
 
 def test_show_draws_the_trace_explains_it_and_names_what_is_related(run: Run, file: str) -> None:
     """The beginning of the id suffices; in a pipe there are no codes for colours."""
     out = run("trace", "show", "4bf9", file).out
-    assert out.startswith(f"trace {TRACE}, begun 2023-11-14T22:13:20.000Z\nspan ")
+    assert out.startswith(f"trace {TRACE}, started 2023-11-14T22:13:20.000Z\nspan ")
     assert "KV/Put" in out
     assert "42 of 52 ms waiting for fsync on n2 (usually 0.5" in out
     assert "\x1b" not in out
@@ -146,7 +145,7 @@ def test_show_of_an_unknown_trace_says_where_to_look(run: Run, file: str) -> Non
     assert result.code == 1
     assert (
         result.err
-        == "error: no trace begins with '5bf9'\nhint: kvctl trace list shows those that are known\n"
+        == "error: no trace id starts with '5bf9'\nhint: run kvctl trace list to see the available traces\n"
     )
 
 
@@ -162,7 +161,7 @@ def test_explain_of_one_and_of_the_slowest_agree(run: Run, file: str) -> None:
         "node": "n2",
         "ms": 41.6,
         "typical_ms": pytest.approx(0.52, abs=0.01),
-        "words": "waiting for fsync on n2",
+        "description": "waiting for fsync on n2",
     }
     assert one["causes"] == ["n3 was FAILED, so n2 was needed for the quorum"]
     assert run("trace", "explain", "4bf9", file, "--slowest", "2").code == 2
@@ -209,12 +208,19 @@ def test_diff_of_two_conditions_compares_leaders(run: Run, tmp_path: Path) -> No
 
 def test_sql_answers_questions_of_ones_own(run: Run, file: str) -> None:
     """As a table, or as JSON; a mistake is explained."""
-    query = "select kept, count(*) as requests from requests group by kept order by kept"
+    query = "select sampled_by, count(*) as requests from requests group by sampled_by order by sampled_by"
     assert run("trace", "sql", query, file, "-o", "json").json == [
-        {"kept": "sampled", "requests": 30},
-        {"kept": "slow", "requests": 1},
+        {"sampled_by": "sampled", "requests": 30},
+        {"sampled_by": "slow", "requests": 1},
     ]
-    assert run("trace", "sql", query, file).out.split() == ["KEPT", "REQUESTS", "sampled", "30", "slow", "1"]
+    assert run("trace", "sql", query, file).out.split() == [
+        "SAMPLED_BY",
+        "REQUESTS",
+        "sampled",
+        "30",
+        "slow",
+        "1",
+    ]
     result = run("trace", "sql", "selekt 1", file)
     assert result.code == 2
     assert "syntax error" in result.err
@@ -231,14 +237,14 @@ def test_traces_of_live_nodes_are_merged(run: Run, cluster: AdminCluster) -> Non
     cluster.nodes["n2"].silent_about.append("Traces")
     result = run("trace", "list", "-o", "json")
     assert result.json["total"] == 1
-    assert "without the spans of n2: " in result.err
+    assert "the spans of n2 are missing: " in result.err
 
 
 def test_traces_without_a_cluster_can_come_from_files(run: Run) -> None:
     """The error says so."""
     result = run("trace", "list", "-e", "127.0.0.1:9")
     assert result.code == 4
-    assert "or name files of traces" in result.err
+    assert "or pass trace files" in result.err
 
 
 def test_trace_commands_with_wrong_words_are_refused(run: Run, file: str) -> None:
@@ -249,7 +255,7 @@ def test_trace_commands_with_wrong_words_are_refused(run: Run, file: str) -> Non
         ("show", "4b", "5b", file),
         ("critical-path", "4b", "5b", file),
         ("list", file, "--since", "soon"),
-        ("list", file, "--kept", "often"),
+        ("list", file, "--sampled-by", "often"),
         ("list", file, "--where", "shard ="),
     ):
         result = run("trace", *arguments)

@@ -34,7 +34,7 @@ def node(found: Availability, name: str) -> NodeAvailability:
 def told(found: Availability) -> Told:
     """All outages, since the beginning."""
     return [
-        (one.name, outage.span.from_ms - EPOCH_MS, outage.span.to_ms - EPOCH_MS)
+        (one.name, outage.interval.from_ms - EPOCH_MS, outage.interval.to_ms - EPOCH_MS)
         for one in found.nodes
         for outage in one.outages
     ]
@@ -132,8 +132,8 @@ def test_restart_that_nobody_noticed_is_a_failure_by_its_own_record() -> None:
     world.run(30_000)
     found = found_of(world)
     (outage,) = node(found, "n2").outages
-    assert outage.span.to_ms - EPOCH_MS == pytest.approx(11_200 + REPAIR_MS, abs=LATE_MS)
-    assert 11_000 - 2050 <= outage.span.from_ms - EPOCH_MS <= 11_000
+    assert outage.interval.to_ms - EPOCH_MS == pytest.approx(11_200 + REPAIR_MS, abs=LATE_MS)
+    assert 11_000 - 2050 <= outage.interval.from_ms - EPOCH_MS <= 11_000
     assert node(found, "n2").figures.failures == 1
 
 
@@ -163,8 +163,8 @@ def test_restart_seen_only_as_a_greater_incarnation_is_counted_without_a_length(
             answer.events.remove(event)
     found = availability(answers, {"n2": "it does not answer"})
     quick_one, pause = node(found, "n2").outages
-    assert (quick_one.span.ms, quick_one.planned) == (0, False)
-    assert pause.span.ms == pytest.approx(5000, abs=2 * LATE_MS)
+    assert (quick_one.interval.ms, quick_one.planned) == (0, False)
+    assert pause.interval.ms == pytest.approx(5000, abs=2 * LATE_MS)
     assert node(found, "n2").figures.failures == 2
 
 
@@ -257,11 +257,11 @@ def test_power_failure_of_all_with_one_that_stays_away_is_not_counted_as_its_tim
     found = found_of(world, "n3")
     (outage,) = node(found, "n3").outages
     assert outage.ongoing
-    assert outage.span.from_ms - EPOCH_MS == pytest.approx(60_000, abs=LATE_MS)
+    assert outage.interval.from_ms - EPOCH_MS == pytest.approx(60_000, abs=LATE_MS)
     assert node(found, "n3").state == "FAILED"
     first, second = node(found, "n3").observed
     assert first.to_ms - EPOCH_MS == pytest.approx(11_900, abs=2050)
-    assert second == outage.span
+    assert second == outage.interval
 
 
 def test_outage_that_is_not_over_counts_up_to_now() -> None:
@@ -290,7 +290,7 @@ def test_window_cuts_outages_at_both_ends() -> None:
         False,
         True,
     )
-    assert (first.span.from_ms, second.span.to_ms) == (EPOCH_MS + 15_000, EPOCH_MS + 30_000)
+    assert (first.interval.from_ms, second.interval.to_ms) == (EPOCH_MS + 15_000, EPOCH_MS + 30_000)
     assert [node(found, name).figures.failures for name in ("n1", "n2", "n3")] == [0, 1, 1]
     assert [node(found, name).state for name in ("n1", "n2", "n3")] == ["ACTIVE", "ACTIVE", "FAILED"]
     assert node(found, "n2").figures.up_ms + node(found, "n2").figures.down_ms == 15_000
@@ -317,7 +317,7 @@ def test_node_that_never_served_has_a_state_and_no_figures() -> None:
 
 def test_records_of_nobody_are_an_error() -> None:
     """There is nothing to compute from."""
-    with pytest.raises(ValueError, match="nothing is known"):
+    with pytest.raises(ValueError, match="at least one node"):
         availability([])
 
 
@@ -430,11 +430,12 @@ def test_any_records_give_figures_that_add_up(
             assert_in_order(one.outages)
             for outage in one.outages:
                 assert any(
-                    s.from_ms <= outage.span.from_ms and outage.span.to_ms <= s.to_ms for s in one.observed
+                    s.from_ms <= outage.interval.from_ms and outage.interval.to_ms <= s.to_ms
+                    for s in one.observed
                 )
 
 
 def assert_in_order(outages: tuple[Outage, ...]) -> None:
     """One after the other."""
     for one, following in itertools.pairwise(outages):
-        assert one.span.to_ms < following.span.from_ms or one.span.ms == 0
+        assert one.interval.to_ms < following.interval.from_ms or one.interval.ms == 0

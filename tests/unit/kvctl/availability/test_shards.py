@@ -20,7 +20,7 @@ def shard(found: Availability, number: int = 0) -> ShardAvailability:
 
 def gaps(found: ShardAvailability) -> list[tuple[int, int, bool]]:
     """(from, to, planned) of its outages, since the beginning."""
-    return [(o.span.from_ms - EPOCH_MS, o.span.to_ms - EPOCH_MS, o.planned) for o in found.outages]
+    return [(o.interval.from_ms - EPOCH_MS, o.interval.to_ms - EPOCH_MS, o.planned) for o in found.outages]
 
 
 def led_world(*shards: int) -> World:
@@ -51,7 +51,7 @@ def test_shard_is_down_from_its_leaders_last_word_to_the_next_ones_first_commit(
     ((begin, end, planned),) = gaps(found)
     assert (end, planned, found.leader) == (11_200, False, "n2")
     assert begin == pytest.approx(10_000, abs=LATE_MS)
-    assert found.outages[0].why == "n1 was FAILED, n2 leads"
+    assert found.outages[0].reason == "n1 failed, n2 was elected"
     assert found.figures.failures == 1
     assert [(name, span.to_ms - EPOCH_MS) for name, span in found.led] == [("n1", begin), ("n2", 30_000)]
 
@@ -74,7 +74,7 @@ def test_shard_whose_leader_was_paused_and_went_on_was_down_meanwhile() -> None:
     found = shard(availability(world.answers()))
     ((begin, end, planned),) = gaps(found)
     assert (begin, end) == (pytest.approx(10_000, abs=LATE_MS), pytest.approx(14_000, abs=LATE_MS))
-    assert (planned, found.leader, found.outages[0].why) == (False, "n1", "n1 was not there")
+    assert (planned, found.leader, found.outages[0].reason) == (False, "n1", "leader n1 was unavailable")
 
 
 def test_shard_whose_leader_restarted_has_none_until_the_next_election() -> None:
@@ -177,9 +177,13 @@ def test_system_is_down_while_any_shard_is_and_overlapping_outages_are_one() -> 
     world.run(30_000)
     found = availability(world.answers(), replicas=REPLICAS)
     failure, transfer = found.system.outages
-    assert (failure.span.to_ms, failure.planned) == (EPOCH_MS + 11_500, False)
-    assert failure.why == "shards 0, 1: n1 was FAILED, n2 leads"
-    assert (transfer.span.ms, transfer.planned, transfer.why) == (40, True, "shard 1: n3 handed over to n1")
+    assert (failure.interval.to_ms, failure.planned) == (EPOCH_MS + 11_500, False)
+    assert failure.reason == "shards 0, 1: n1 failed, n2 was elected"
+    assert (transfer.interval.ms, transfer.planned, transfer.reason) == (
+        40,
+        True,
+        "shard 1: n3 transferred leadership to n1",
+    )
     figures = found.system.figures
     assert (figures.failures, figures.stops) == (1, 1)
     assert figures.up_ms + figures.down_ms == 29_000
@@ -218,7 +222,7 @@ def test_window_cuts_shards_too() -> None:
     world.run(30_000)
     found = availability(world.answers(), replicas=REPLICAS, window=(EPOCH_MS + 11_000, EPOCH_MS + 15_000))
     (outage,) = shard(found).outages
-    assert (outage.span.ms, outage.began_before, outage.ongoing) == (1000, True, False)
+    assert (outage.interval.ms, outage.began_before, outage.ongoing) == (1000, True, False)
     assert [election.term for election in shard(found).elections] == [2]
     assert [(name, span.ms) for name, span in shard(found).led] == [("n2", 3000)]
     assert found.system.figures.uptime_share == pytest.approx(0.75)

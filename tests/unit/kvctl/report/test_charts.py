@@ -164,8 +164,8 @@ def test_strip_counts_requests_on_the_scale_of_the_most() -> None:
     found = over_time({"fsync": 1}, {"fsync": 1})
     found = replace(found, intervals=[found.intervals[0], replace(found.intervals[1], requests=5)])
     first, second = blocks(area(Seen(charts.requests_strip(found)), "counts").attributes["d"] or "")
-    assert first[3] - first[2] == charts.STRIP
-    assert second[3] - second[2] == charts.STRIP / 2
+    assert first[3] - first[2] == charts.STRIP_HEIGHT
+    assert second[3] - second[2] == charts.STRIP_HEIGHT / 2
 
 
 def test_axis_labels_stay_inside_the_picture() -> None:

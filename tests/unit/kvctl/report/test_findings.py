@@ -30,7 +30,7 @@ def test_findings_name_the_node_the_outage_and_the_unanswered() -> None:
         "n2 failed at 2023-11-14T22:13:35.000Z and was down for 15.0 s; shard 0 had no leader for 1.0 s.",
         "10 of 2,100 requests (0.5 %) were not answered: NO_LEADER (10).",
         "Most time went to put strong: 2.0 ms at the median, 3.0 ms at p99; "
-        "of those that left spans, above all in fsync (86 %).",
+        "traced requests spent most of it in fsync (86 %).",
     ]
 
 
@@ -39,7 +39,7 @@ def test_findings_of_a_calm_cluster_say_so() -> None:
     first, *rest = findings(report(**calm()))
     assert first.startswith("Most time went to put strong")
     assert rest == [
-        "No node failed and no shard was without a leader in the 1 min 0 s on record.",
+        "No node failed and no shard lost its leader in the 1 min 0 s on record.",
         "All 2,005 requests were answered.",
     ]
 
@@ -51,26 +51,25 @@ def test_findings_after_restarts_do_not_say_that_all_was_answered() -> None:
         counted={"n1": Interval(AT_MS - 1, AT_MS + 60_000), "n2": Interval(AT_MS + 31_000, AT_MS + 60_000)},
     )
     said = findings(report(availability=found, outcomes=success_rates({("put", "STRONG", "OK"): 7})))
-    assert (
-        "The nodes answered all 7 requests that they know of; what n2 counted before its last start is lost."
-        in said
-    )
+    assert "All 7 counted requests were answered; counts from before the restart of n2 are missing." in said
     some = findings(report(availability=found))[1]
-    assert some.endswith("were not answered: NO_LEADER (10); what n2 counted before its last start is lost.")
+    assert some.endswith(
+        "were not answered: NO_LEADER (10); counts from before the restart of n2 are missing."
+    )
 
 
 def test_findings_believe_clients_who_saw_failures_that_no_node_counted() -> None:
     """Who reaches no node is in no node's count."""
     seen = success_rates({("put", "STRONG", "OK"): 6, ("put", "STRONG", "CONNECT_FAILED"): 2})
     said = findings(report(**calm(), outcomes_of_clients=seen))
-    assert said[0] == "2 of 8 requests (25 %) were not answered as clients saw it: CONNECT_FAILED (2)."
+    assert said[0] == "2 of 8 requests (25 %) were not answered according to clients: CONNECT_FAILED (2)."
     assert not any("All" in sentence for sentence in said)
 
 
 def test_findings_say_first_who_was_silent() -> None:
     """What is missing bends all else; there are three sentences at most."""
     found = findings(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "refused"})))
-    assert found[0] == "n3 did not answer: what only it knows is missing here."
+    assert found[0] == "n3 did not respond, so its data is missing."
     assert len(found) == 3
 
 
@@ -78,7 +77,7 @@ def test_findings_of_files_claim_no_success_rate() -> None:
     """Failed requests always leave spans: their share among those that did says nothing."""
     rates = success_rates({("put", "STRONG", "OK"): 5, ("put", "STRONG", "NO_LEADER"): 5})
     first = findings(report(availability=None, outcomes=(), outcomes_of_traces=rates))[0]
-    assert first == "5 requests that left spans were not answered: NO_LEADER (5)."
+    assert first == "5 traced requests were not answered: NO_LEADER (5)."
 
 
 def test_findings_tell_of_a_long_tail() -> None:

@@ -48,7 +48,7 @@ def test_over_time_means_sum_to_the_mean_duration(store: TraceStore) -> None:
         ]
         assert interval.requests == len(inside)
         assert sum(interval.means_ns.values()) == pytest.approx(sum(inside) / len(inside))
-    assert found.kept == {"sampled": 30, "slow": 1}
+    assert found.sampled_by == {"sampled": 30, "slow": 1}
     assert found.from_ms <= found.intervals[0].start_ms
     assert found.to_ms >= found.intervals[-1].start_ms + found.step_ms
 

@@ -99,7 +99,7 @@ def evil() -> Report:
         members=[Member(EVIL, EVIL, EVIL, 1, 1, (0,))],
         window=(AT_MS, AT_MS + 60_000),
         latency=Latency(None, {kind: values}, {kind: [StageRow(EVIL, EVIL, EVIL, summarize(values))]}),
-        over_time={kind: replace(over_time({EVIL: 1.0}), kept={EVIL: 1})},
+        over_time={kind: replace(over_time({EVIL: 1.0}), sampled_by={EVIL: 1})},
         slowest=[slow([Row(0, EVIL, EVIL, 0, 5, 5, False, True, EVIL)], EVIL, EVIL, EVIL)],
         slowest_of_all=1,
         availability=replace(availability(EVIL, EVIL, EVIL), missing={EVIL: EVIL}),
@@ -180,11 +180,11 @@ def test_page_of_a_cluster_shows_its_figures() -> None:
     """The overview's tiles, the nodes, the rates."""
     seen = Seen(page(report()))
     tiles = dict(zip([dt.text for dt in seen.all("dt")], [dd.text for dd in seen.all("dd")], strict=True))
-    assert tiles["requests"] == "2,100as nodes counted them"
-    assert tiles["answered"] == "99.5 %10 were not"
+    assert tiles["requests"] == "2,100counted by the nodes"
+    assert tiles["answered"] == "99.5 %10 unanswered"
     assert tiles["put strong"] == "2.0 msmedian; p99 3.0 ms"
     assert tiles["all shards available"] == "98.3 %of 1 min 0 s"
-    assert tiles["failures of nodes"] == "1no stop by plan"
+    assert tiles["node failures"] == "1no planned stops"
     assert seen.all("h1")[0].text == "Cluster 01234567, 3 nodes"
     rows = [row.text for row in seen.all("tr")]
     assert any(row.startswith("putstrong99.5 %1,99010OK 1,990 NO_LEADER 10") for row in rows)
@@ -203,8 +203,8 @@ def test_page_without_a_cluster_says_what_is_missing_and_why() -> None:
         )
     )
     text = shown.all("main")[0].text
-    assert "Left out: files of traces do not tell when nodes were up." in text
-    assert "No success rate follows from that" in text
+    assert "Trace files do not record when nodes were up." in text
+    assert "no success rate is shown" in text
     assert "a.jsonl" in text
     assert "uptime" not in text
     assert "success rate" not in [header.text for header in shown.all("th")]
@@ -221,13 +221,13 @@ def test_page_of_nothing_is_whole(asked: list[str]) -> None:
 def test_page_names_who_did_not_answer() -> None:
     """At the top, and with the reason at the end."""
     seen = Seen(page(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "connection refused"}))))
-    assert "n3 did not answer" in seen.all("header")[0].text
+    assert "n3 did not respond" in seen.all("header")[0].text
     assert "missing: n3connection refused" in seen.all(id="about")[0].text
 
 
 def test_page_with_a_hundred_long_traces_is_below_three_megabytes() -> None:
     """As many rows as are ever drawn, with long names."""
-    each = gather.ROWS_IN_ALL // 100
+    each = gather.TOTAL_ROWS_MAX // 100
     rows = [
         Row(at % 9, f"kvapi.v1.KV/operation-{at:06}", "node-12", at * 997, 1234567, at % 2, True, True, "")
         for at in range(each)
@@ -246,7 +246,7 @@ def test_waterfall_fades_what_was_not_waited_for_and_not_its_parents() -> None:
     seen = Seen(page(report(slowest=[slow(rows)], slowest_of_all=1)))
     classes = [row.attributes["class"] for row in seen.all("tr") if row.attributes.get("class")]
     assert classes == ["d0 whole", "d1", "d1 off"]
-    (write,) = [rect for rect in seen.all("rect", "s-log-write") if rect.attributes.get("data-tip") is None]
+    (write,) = [rect for rect in seen.all("rect", "s-wal-write") if rect.attributes.get("data-tip") is None]
     assert (write.attributes["x"], write.attributes["width"]) == ("0%", "60%")
     assert "∥ append LOST" in seen.all("table", "waterfall")[0].text
-    assert "7 more spans, for which it waited least, are not drawn." in seen.all("details", "slow")[0].text
+    assert "7 more spans with the least impact are not drawn." in seen.all("details", "slow")[0].text

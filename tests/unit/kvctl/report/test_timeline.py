@@ -26,7 +26,7 @@ def place(element: Element) -> tuple[str | None, str | None]:
 
 def test_node_line_shows_failures_stops_and_recovery_where_they_were() -> None:
     """Shares of the window; what is up is what is left."""
-    failed = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), why="silent for 2 s")
+    failed = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), reason="silent for 2 s")
     planned = Outage(Interval(AT_MS + 30_000, AT_MS + 36_000), planned=True)
     page = Seen(
         timeline.node_line(
@@ -39,7 +39,7 @@ def test_node_line_shows_failures_stops_and_recovery_where_they_were() -> None:
     assert [place(rect) for rect in page.all("rect", "up")] == [("0%", "25%"), ("60%", "40%")]
     told = page.all("rect", "failed")[0].attributes["data-tip"]
     assert told == "n1 down\n\t22:13:35.000Z – 22:13:50.000Z\t15.0 s\n\t\tsilent for 2 s"
-    assert page.all("svg")[0].attributes["aria-label"] == "n1, 1 failure, 15.0 s in all"
+    assert page.all("svg")[0].attributes["aria-label"] == "n1, 1 failure, 15.0 s in total"
 
 
 def test_node_line_is_empty_where_nothing_is_known() -> None:
@@ -68,7 +68,7 @@ def test_shard_line_shows_leaders_gaps_and_elections() -> None:
     assert [mark.attributes["x"] for mark in page.all("svg", "bad")] == ["26.67%"]
     told = page.all("svg", "bad")[0].attributes["data-tip"] or ""
     assert told.split("\n")[0] == "n1 became the leader of shard 0"
-    assert "term 2, before it n2" in told
+    assert "term 2, previous leader n2" in told
     assert "1.0 s without a leader" in told
 
 

@@ -37,13 +37,13 @@ def test_rank_test_is_not_moved_by_one_outlier() -> None:
     """A single request that hung changes the mean, and says nothing of the others."""
     values = [float(number) for number in range(40)]
     assert rank_test(values, [*values[:-1], 1e12]).p_value > 0.9
-    assert not tail_test(values, [*values[:-1], 1e12]).is_sure
+    assert not tail_test(values, [*values[:-1], 1e12]).is_significant
 
 
 def test_rank_test_goes_by_ranks_not_by_means() -> None:
     """Most requests got quicker, a few hang: the direction is that of the most."""
     found = rank_test([5.0] * 40, [4.0] * 38 + [1e9] * 2)
-    assert (found.is_sure, found.is_more) == (True, False)
+    assert (found.is_significant, found.is_more) == (True, False)
 
 
 def test_tail_test_gives_what_counting_gives() -> None:
@@ -67,7 +67,7 @@ def test_comparison_of_tails_is_told_where_medians_are_alike() -> None:
     assert difference.whole.verdict is Verdict.SLOWER_TAIL
     assert difference.text == (
         "Put (strong): slower tail, p95 1.0 ms → 151 ms, p99 1.0 ms → 151 ms, median 1.0 ms → 1.0 ms; "
-        "of +15 ms in the mean: fsync +15 ms (100%)."
+        "mean +15 ms, due to fsync +15 ms (100%)."
     )
 
 
@@ -78,7 +78,7 @@ def test_comparison_within_noise_says_so() -> None:
     (difference,) = compare({PUT: before}, {PUT: after})
     assert difference.whole.verdict is Verdict.NOISE
     assert difference.text.startswith("Put (strong): within noise, median ")
-    assert "chance alone does that in" in difference.text
+    assert "(p = " in difference.text
 
 
 def test_comparison_of_too_few_requests_says_how_many_it_takes() -> None:
@@ -108,12 +108,12 @@ def test_comparison_tells_which_stages_explain_a_change() -> None:
     ]
     assert difference.text == (
         "Put (strong): slower, median 2.0 ms → 6.0 ms (+200%); "
-        "of +4.0 ms in the mean: fsync +3.0 ms (75%), lock_wait +1.0 ms (25%)."
+        "mean +4.0 ms, due to fsync +3.0 ms (75%), lock_wait +1.0 ms (25%)."
     )
     (back,) = compare({PUT: after}, {PUT: before})
     assert back.text == (
         "Put (strong): faster, median 6.0 ms → 2.0 ms (-67%); "
-        "of -4.0 ms in the mean: fsync -3.0 ms (75%), lock_wait -1.0 ms (25%)."
+        "mean -4.0 ms, due to fsync -3.0 ms (75%), lock_wait -1.0 ms (25%)."
     )
 
 

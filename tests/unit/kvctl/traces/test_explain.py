@@ -57,7 +57,7 @@ def test_explain_of_a_usual_request_says_so() -> None:
     """What takes no longer than such requests do needs no excuse."""
     usual = Typical(20, 1.2 * MS, {"fsync": 0.4 * MS})
     assert told(Put().scene().spans, usual) == (
-        "Put took 1.2 ms, as usual: 0.40 of 1.2 ms waiting for fsync on n1, 0.20 ms on the way between the client and n1."
+        "Put took 1.2 ms, as usual: 0.40 of 1.2 ms waiting for fsync on n1, 0.20 ms on the network between the client and n1."
     )
 
 
@@ -65,10 +65,10 @@ def test_explain_counts_what_took_longer_than_usual_not_what_took_long() -> None
     """A stage that always takes 30 ms is no reason."""
     scene = Scene()
     server = scene.server("Put", 0, 55, None, "n1")
-    scene.stages(server, "n1", 0, {"acks": 30, "lock_wait": 25})
-    usual = Typical(99, 31 * MS, {"acks": 30 * MS})
+    scene.stages(server, "n1", 0, {"ack_wait": 30, "lock_wait": 25})
+    usual = Typical(99, 31 * MS, {"ack_wait": 30 * MS})
     assert told(scene.spans, usual) == (
-        "Put took 55 ms on n1 (usually 31 ms): 25 of 55 ms waiting on n1 for the lock that a transaction held (usually 0 ms)."
+        "Put took 55 ms on n1 (usually 31 ms): 25 of 55 ms waiting for a transaction's lock on n1 (usually 0 ms)."
     )
 
 
@@ -76,17 +76,17 @@ def test_explain_counts_what_took_longer_than_usual_not_what_took_long() -> None
     ("stage", "words"),
     [
         ("leader_wait", "waiting for a leader on n1"),
-        ("lock_wait", "waiting on n1 for the lock that a transaction held"),
-        ("wal_queue", "waiting on n1 for an earlier write of the log"),
-        ("wal_write", "writing the log of n1"),
+        ("lock_wait", "waiting for a transaction's lock on n1"),
+        ("wal_queue", "waiting for an earlier WAL write on n1"),
+        ("wal_write", "writing the WAL on n1"),
         ("quorum", "waiting for a quorum"),
         ("apply", "being applied on n1"),
-        ("read_index", "confirming with a quorum what n1 may read"),
-        ("session_wait", "waiting until n1 had what the session saw"),
-        ("acks", "waiting for other replicas to acknowledge"),
+        ("read_index", "confirming the read index for n1 with a quorum"),
+        ("session_wait", "waiting for n1 to catch up with the session"),
+        ("ack_wait", "waiting for other replicas to acknowledge"),
         ("prepare", "waiting for votes on the transaction"),
         ("decide", "waiting for the transaction's decision"),
-        ("collect", "collecting the reads of all shards"),
+        ("shard_reads", "reading from several shards"),
         ("invented_later", "in invented_later on n1"),
     ],
 )
@@ -98,9 +98,9 @@ def test_explain_names_each_stage_in_words(stage: str, words: str) -> None:
 @pytest.mark.parametrize(
     ("follower", "words"),
     [
-        (Follower(network=80), "80 of 81 ms on the way between n1 and n2"),
-        (Follower(wal_queue=80), "80 of 81 ms waiting on n2 for an earlier write of the log"),
-        (Follower(write=80), "80 of 81 ms writing the log of n2"),
+        (Follower(network=80), "80 of 81 ms on the network between n1 and n2"),
+        (Follower(wal_queue=80), "80 of 81 ms waiting for an earlier WAL write on n2"),
+        (Follower(write=80), "80 of 81 ms writing the WAL on n2"),
         (Follower(fsync=80), "80 of 81 ms waiting for fsync on n2"),
     ],
 )
@@ -114,7 +114,7 @@ def test_explain_of_a_quorum_without_failures_names_who_was_slower_still() -> No
     """Both followers were slow: neither is to blame alone."""
     followers = {"n2": Follower(fsync=40), "n3": Follower(fsync=70, quorum=False)}
     assert told(Put(followers=followers).scene().spans).endswith(
-        "40 of 41 ms waiting for fsync on n2; n2 answered first (40 ms), before n3 (70 ms)."
+        "40 of 41 ms waiting for fsync on n2; n2 responded first (40 ms), before n3 (70 ms)."
     )
 
 
@@ -123,7 +123,7 @@ def test_explain_of_a_leaders_own_slow_disk_says_why_it_was_needed() -> None:
     put = Put(fsync=80, followers={"n2": Follower()}, attributes={"kvnode__nodes__failed": ["n3"]})
     assert told(put.scene().spans) == (
         "Put took 81 ms: 80 of 81 ms waiting for fsync on n1; "
-        "n3 was FAILED, so the disk of n1 itself was needed for the quorum."
+        "n3 was FAILED, so the quorum needed the leader's own write on n1."
     )
 
 
@@ -131,7 +131,7 @@ def test_explain_of_a_read_with_failed_nodes_names_them() -> None:
     """A round of heartbeats has no span a follower: who was FAILED is what is known."""
     scene = one_stage("read_index", operation="Get", kvnode__nodes__failed=["n3", "n2"])
     assert told(scene.spans) == (
-        "Get took 44 ms on n1: 41 of 44 ms confirming with a quorum what n1 may read; n2 and n3 were FAILED then."
+        "Get took 44 ms on n1: 41 of 44 ms confirming the read index for n1 with a quorum; n2 and n3 were FAILED at the time."
     )
 
 
@@ -162,8 +162,8 @@ def test_explain_of_a_queue_for_the_log_tells_of_the_write_before() -> None:
         kvnode__log__fsync_us=38_000,
     )
     assert told(one_stage("wal_queue").spans, others=[before]) == (
-        "Put took 44 ms on n1: 41 of 44 ms waiting on n1 for an earlier write of the log; "
-        "the group commit before it (1,512 records) took 40 ms, 38 ms of it fsync."
+        "Put took 44 ms on n1: 41 of 44 ms waiting for an earlier WAL write on n1; "
+        "the previous group commit (1,512 records) took 40 ms, including 38 ms of fsync."
     )
 
 
@@ -183,7 +183,7 @@ def test_explain_of_a_large_group_commit_tells_its_size() -> None:
     size = {"kvnode__batch__records": 1024, "kvnode__batch__size_bytes": 5 << 20}
     scene.stage("wal_write", 0, 29, server, node="n1", kvnode__log__fsync_us=2000, **size)
     assert told(scene.spans) == (
-        "Put took 30 ms on n1: 27 of 30 ms writing the log of n1; its group commit on n1 held 1,024 records, 5.0 MiB."
+        "Put took 30 ms on n1: 27 of 30 ms writing the WAL on n1; its group commit on n1 held 1,024 records, 5.0 MiB."
     )
 
 
@@ -197,10 +197,10 @@ def test_explain_of_a_batch_tells_once_of_the_commits_that_its_operations_share(
             "wal_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records
         )
     assert told(scene.spans).endswith(
-        "writing the log of n1; its 2 group commits on n1 together held 500 records."
+        "writing the WAL on n1; its 2 group commits on n1 together held 500 records."
     )
     alike = [span for span in scene.spans if span.batch_id != "n1/1/8"]
-    assert told(alike).endswith("writing the log of n1; its group commit on n1 held 400 records.")
+    assert told(alike).endswith("writing the WAL on n1; its group commit on n1 held 400 records.")
 
 
 def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> None:
@@ -224,7 +224,7 @@ def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> Non
         others.add("kvnode.disk_stall", start_ms, start_ms + 500, node="n1")
     put = Put(fsync=2100, followers={"n2": Follower()})
     assert told(put.scene().spans, others=others.spans).endswith(
-        "the disk of n1 stalled 3 times, for 1500 ms in all."
+        "the disk of n1 stalled 3 times, for 1500 ms in total."
     )
 
 
@@ -241,8 +241,8 @@ def test_explain_of_retries_tells_what_went_wrong_before() -> None:
     call = scene.stage("client.call", at, 700, root)
     scene.server("Put", at + 1, 699, call, "n2")
     assert told(scene.spans) == (
-        "Put took 700 ms: 600 of 700 ms pausing before another attempt; "
-        "it was tried again after CONNECTION_LOST (once) and NO_LEADER (twice)."
+        "Put took 700 ms: 600 of 700 ms backing off before a retry; "
+        "it was retried after CONNECTION_LOST (once) and NO_LEADER (twice)."
     )
 
 
@@ -265,7 +265,7 @@ def test_explain_of_a_coalesced_operation_tells_of_its_batch() -> None:
     call = scene.stage("client.call", 0, 60, root, kvnode__batch__id="c/1", kvnode__batch__size=27)
     scene.server("Put", 1, 6, call, "n1", kind="internal")
     assert told(scene.spans, others=other.spans) == (
-        "Put took 60 ms: 53 of 60 ms waiting for other operations of its batch on n1; it travelled in a batch of 27 operations."
+        "Put took 60 ms: 53 of 60 ms waiting for other operations of its batch on n1; it was sent in a batch of 27 operations."
     )
 
 
@@ -279,7 +279,7 @@ def test_explain_of_a_forwarded_request_says_by_whom() -> None:
     scene.server("Put", 40, 48, forward, "n2")
     assert (
         told(scene.spans)
-        == "Put took 50 ms: 40 of 50 ms on the way between n1 and n2; n1 forwarded it to n2."
+        == "Put took 50 ms: 40 of 50 ms on the network between n1 and n2; n1 forwarded it to n2."
     )
 
 
@@ -297,7 +297,9 @@ def test_explain_of_a_transaction_names_its_phase() -> None:
 def test_explain_of_a_hot_key_names_it() -> None:
     """And says how many others were there first."""
     scene = one_stage("lock_wait", 45, kvnode__hot_key="stock/1", kvnode__hot_key__waiting=12)
-    assert told(scene.spans).endswith("held; key 'stock/1' was hot: 12 others waited for it already.")
+    assert told(scene.spans).endswith(
+        "lock on n1; key 'stock/1' was hot: 12 others were already waiting for it."
+    )
 
 
 def test_explain_of_a_failure_begins_with_it() -> None:
@@ -319,7 +321,7 @@ def test_explain_of_a_superseded_write_says_what_became_of_it() -> None:
         for name in ("n1", "n2")
     ]
     assert told(scene.spans, others=applied) == (
-        "Put took 44 ms on n1: 41 of 44 ms writing the log of n1; it was superseded (STRONG_WRITE) and took no effect."
+        "Put took 44 ms on n1: 41 of 44 ms writing the WAL on n1; it was superseded (STRONG_WRITE) and had no effect."
     )
 
 
@@ -328,7 +330,7 @@ def test_explain_without_the_nodes_spans_says_what_is_missing() -> None:
     scene = Scene()
     root = scene.client("Get", 0, 30)
     scene.stage("client.call", 0, 30, root)
-    assert told(scene.spans) == "Get took 30 ms: 30 of 30 ms in a call of whose node no span is known."
+    assert told(scene.spans) == "Get took 30 ms: 30 of 30 ms in an RPC with no server span."
 
 
 def test_explain_of_background_work_names_it() -> None:

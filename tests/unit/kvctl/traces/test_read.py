@@ -90,8 +90,8 @@ def test_path_without_traces_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "new.jsonl").touch()
     with pytest.raises(FileNotFoundError):
         files_of([tmp_path / "absent"])
-    with pytest.raises(CliError, match="no file of traces below it"):
+    with pytest.raises(CliError, match="contains no trace files"):
         files_of([tmp_path / "empty"])
-    with pytest.raises(CliError, match="no traces in it"):
+    with pytest.raises(CliError, match="contains no traces"):
         _ids([tmp_path / "log.jsonl"])
     assert _ids([tmp_path / "new.jsonl"])[0] == set()

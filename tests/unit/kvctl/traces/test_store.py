@@ -64,7 +64,7 @@ def test_store_describes_a_request_by_what_its_spans_say(store: TraceStore) -> N
     """The row that a table shows: the client's duration, the node's name, shard and reason, and the longest part."""
     request = store.requests(limit=1)[0]
     assert (request.trace_id, request.operation, request.consistency) == (TRACE, "put", "strong")
-    assert (request.node, request.shard, request.kept, request.error) == ("n1", 3, "slow", "")
+    assert (request.node, request.shard, request.sampled_by, request.error) == ("n1", 3, "slow", "")
     assert (request.duration_ns, request.by_client, request.attempts) == (round(52.22 * MS), True, 1)
     assert (request.worst_stage, request.worst_node, request.worst_ns) == ("fsync", "n2", round(41.6 * MS))
 
@@ -72,9 +72,9 @@ def test_store_describes_a_request_by_what_its_spans_say(store: TraceStore) -> N
 def test_store_finds_a_trace_by_the_beginning_of_its_id(store: TraceStore) -> None:
     """Enough of it, in any case; too little names some of those that begin so; nothing says where to look."""
     assert store.trace("4BF9").trace_id == TRACE
-    with pytest.raises(CliError, match=r"no trace begins with '4bf8'"):
+    with pytest.raises(CliError, match=r"no trace id starts with '4bf8'"):
         store.trace("4bf8")
-    with pytest.raises(CliError, match=r"several traces begin with '0000000': 00000001\d{5}, .*, …"):
+    with pytest.raises(CliError, match=r"several trace ids start with '0000000': 00000001\d{5}, .*, …"):
         store.trace("0000000")
     with pytest.raises(CliError):
         store.trace("")
@@ -106,7 +106,7 @@ def test_store_without_sampled_requests_takes_what_there_is() -> None:
 
 def test_store_sums_critical_paths_by_stage_and_node(store: TraceStore) -> None:
     """Shares of all requests' time, which sum to one, with how many had it."""
-    parts = store.paths("kept = 'sampled'")
+    parts = store.paths("sampled_by = 'sampled'")
     assert sum(part["share"] for part in parts) == pytest.approx(1)
     assert parts[0] == {
         "stage": "fsync",
@@ -145,7 +145,7 @@ def test_filters_of_the_command_line_hold_all_at_once(store: TraceStore) -> None
     )
     store.add(failed.spans)
     assert chosen(store, filter_of(operation="GET")) == ["ffff"]
-    assert chosen(store, filter_of(kept="slow")) == ["4bf9"]
+    assert chosen(store, filter_of(sampled_by="slow")) == ["4bf9"]
     assert chosen(store, filter_of(node="n3")) == ["ffff"]
     assert chosen(store, filter_of(min_ms=1.5)) == ["4bf9", "ffff"]
     assert chosen(store, filter_of(errors=True)) == ["ffff"]
@@ -189,7 +189,7 @@ def test_samples_of_two_leaders_say_which_stage_differs() -> None:
         first, second = (store.samples(*_where(f"node=n{number}")) for number in (1, 2))
         (difference,) = compare(first, second)
     assert difference.text == (
-        "Put (strong): slower, median 1.2 ms → 10 ms (+719%); of +8.8 ms in the mean: fsync +8.9 ms (101%)."
+        "Put (strong): slower, median 1.2 ms → 10 ms (+719%); mean +8.8 ms, due to fsync +8.9 ms (101%)."
     )
     assert math.isclose(sum(stage.share for stage in difference.stages), 1)
 

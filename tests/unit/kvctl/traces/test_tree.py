@@ -9,7 +9,8 @@ import pytest
 from kvctl.traces.node import Node
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
-from kvctl.traces.tree import Trace, build, coverage, served
+from kvctl.traces.tree import Trace, build, served
+from tests.support.stage_coverage import coverage
 from tests.support.synthetic_traces import EPOCH_NS, MS, Follower, Put, Scene, slow_put, trace_id_of
 
 
@@ -178,7 +179,7 @@ def _batched(batch_in: Scene, operation_in: Scene) -> None:
     batch_in.stage("client.call", 0, 10, first, kvnode__batch__id="c1/5", kvnode__batch__size=2)
     rpc = batch_in.client("Batch", 0, 10, first, kvnode__batch__id="c1/5")
     server = batch_in.server("Batch", 1, 9, rpc, "n1")
-    batch_in.stages(server, "n1", 1, {"admission": 0.5, "operations": 7, "reply": 0.5})
+    batch_in.stages(server, "n1", 1, {"admission": 0.5, "batch_ops": 7, "reply": 0.5})
     second = operation_in.client("Put", 0, 10)
     call = operation_in.stage("client.call", 0, 10, second, kvnode__batch__id="c1/5", kvnode__batch__size=2)
     operation_in.server("Put", 2, 4, call, "n1", kind="internal", kvnode__batch__index=1)
@@ -211,15 +212,15 @@ def test_tree_with_the_batch_itself_sets_it_beside_the_operation() -> None:
 
 
 def test_tree_of_a_batch_nests_its_operations_in_their_stage() -> None:
-    """Operations without a trace of their own are children of the RPC; they ran in its stage `operations`."""
+    """Operations without a trace of their own are children of the RPC; they ran in its stage `batch_ops`."""
     scene = Scene()
     server = scene.server("Batch", 0, 10, None, "n1")
-    scene.stages(server, "n1", 0, {"admission": 1, "operations": 8, "reply": 1})
+    scene.stages(server, "n1", 0, {"admission": 1, "batch_ops": 8, "reply": 1})
     scene.server("Put", 1, 5, server, "n1", kind="internal")
     scene.server("Put", 1, 8, server, "n1", kind="internal")
     trace = build(scene.spans)
-    assert [child.stage for child in trace.roots[0].children] == ["admission", "operations", "reply"]
-    assert len(find(trace, "operations").children) == 2
+    assert [child.stage for child in trace.roots[0].children] == ["admission", "batch_ops", "reply"]
+    assert len(find(trace, "batch_ops").children) == 2
     assert len(trace.requests()) == 1
 
 

@@ -70,7 +70,7 @@ def test_waterfall_of_a_large_batch_counts_most_of_its_operations() -> None:
     """Five are drawn, the one that was waited for among them; a program gets all."""
     scene = Scene()
     server = scene.server("Batch", 0, 100, None, "n1")
-    scene.stages(server, "n1", 0, {"operations": 99, "reply": 1})
+    scene.stages(server, "n1", 0, {"batch_ops": 99, "reply": 1})
     for number in range(40):
         scene.server(
             "Put",
