@@ -68,7 +68,7 @@ class Wire:
 
 
 def metrics_of(node: Node, recorded: Recorded | None = None) -> Metrics:
-    """Return the metrics of a node with every collector. The requests and WAL writes are those of `recorded`."""
+    """Return the metrics of a node with every collector. Requests and WAL writes come from `recorded`."""
     recorded = recorded or Recorded()
     guard = Authenticator(node.config.security, Audit(node.loop))
     guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
