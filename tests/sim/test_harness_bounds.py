@@ -73,7 +73,9 @@ class FakeWorld:
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
             name=name,
-            node=SimpleNamespace(replicas={0: replica}, driver=SimpleNamespace(out_of_space=False)),
+            node=SimpleNamespace(
+                replicas={0: replica}, storage=SimpleNamespace(driver=SimpleNamespace(out_of_space=False))
+            ),
             group=SimpleNamespace(paused=False, resumed_at=0.0),
             lost=False,
             failed=False,
@@ -143,11 +145,15 @@ def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> N
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
         replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
-        router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
-        two_phase=SimpleNamespace(
-            coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))
+        serving=SimpleNamespace(
+            router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
+            two_phase=SimpleNamespace(
+                coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))
+            ),
         ),
-        outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))}),
+        peers=SimpleNamespace(
+            outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))})
+        ),
     )
     world = FakeWorld()
     BoundsPromises(world).check(world.nodes["n1"], None, of_node(node))  # type: ignore[arg-type]
