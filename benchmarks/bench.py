@@ -1,12 +1,14 @@
-"""kvnode beside etcd, in turns in one run: the table that docs/performance.md begins with, and a line in history.jsonl.
+"""Compare kvnode with etcd, print the first table of docs/performance.md, and append to history.jsonl.
 
-    make bench                                       the table; ARGS="--rounds 5 --seconds 2" for more trust
-    python benchmarks/bench.py --overload            five times as many calls as the nodes can do
-    python benchmarks/bench.py --failover 20         kill -9 of the leader, so often in each system
-    ETCD=/path/to/etcd make bench                    else etcd is looked for on PATH; without it, kvnode alone
+The same gRPC load generator (`grpcload.c`) drives both systems in alternating rounds. Trust the ratios rather
+than the absolute numbers, because everything shares one machine whose speed varies. etcd is looked up on PATH
+unless ETCD is set. Without etcd, only kvnode is measured.
 
-A plain gRPC loader in C (`grpcload.c`) asks both. Ratios count, not figures: all share one machine, whose speed changes from
-minute to minute.
+Example:
+    make bench ARGS="--rounds 5 --seconds 2"     # more precise than the default
+    ETCD=/path/to/etcd make bench
+    python benchmarks/bench.py --overload        # up to five times the peak throughput
+    python benchmarks/bench.py --failover 20     # kill -9 the leader 20 times in each system
 """
 
 from __future__ import annotations
@@ -28,14 +30,14 @@ from measure import end_cleanly, machine, memory_mib
 from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
 LEVELS = {"1 caller": (1, 1), "32 callers": (4, 8), "1,024 callers": (8, 128)}
-"""Connections, and calls in flight on each."""
+"""The number of connections, and the number of calls in flight on each."""
 HISTORY = Path(__file__).with_name("history.jsonl")
 VALUE_SIZE_BYTES = 64
 OVERLOAD_S = 60
 
 
 def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str, float]:
-    """Print the table; the ratios of medians, kvnode's to etcd's."""
+    """Print the comparison table, and return the ratios of kvnode's median throughput to etcd's."""
     ratios = {}
     print(
         f"{'':14}{'':15}"
@@ -44,20 +46,20 @@ def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str,
     )
     for operation in (PUT_STRONG, GET_STRONG, GET_EVENTUAL, PUT_EVENTUAL):
         for level, (connections, in_flight) in LEVELS.items():
-            got: dict[str, list[dict[str, float]]] = {}
+            results: dict[str, list[dict[str, float]]] = {}
             for _ in range(rounds):
                 for system in systems:
-                    # (etcd has no eventual put: its only one is what ours is set against.)
-                    asked = operation if operation in system.paths else PUT_STRONG
-                    got.setdefault(system.name, []).append(
-                        system.load(asked, connections, in_flight, seconds, VALUE_SIZE_BYTES)
+                    # etcd has no eventual put, so ours is compared with its ordinary put.
+                    measured = operation if operation in system.paths else PUT_STRONG
+                    results.setdefault(system.name, []).append(
+                        system.load(measured, connections, in_flight, seconds, VALUE_SIZE_BYTES)
                     )
             medians = {
                 name: [
-                    statistics.median(run[what] for run in runs)
-                    for what in ("per_second", "p50_us", "p99_us")
+                    statistics.median(run[metric] for run in runs)
+                    for metric in ("per_second", "p50_us", "p99_us")
                 ]
-                for name, runs in got.items()
+                for name, runs in results.items()
             }
             line = "".join(
                 f"{rate:12,.0f}{p50 / 1000:8.2f}{p99 / 1000:8.2f}" for rate, p50, p99 in medians.values()
@@ -71,9 +73,10 @@ def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str,
 
 
 def overload(kvnode: Kvnode, seconds: float) -> None:
-    """What is left of the peak when far more calls come than can be served; each waits for a second.
+    """Measure the throughput when the offered load exceeds the peak. Each call has a deadline of one second.
 
-    The loader gets a core of its own: else what it needs to make five times the calls is taken from the nodes."""
+    The load generator is pinned to its own core, so that it does not take CPU time from the nodes.
+    """
     own, *others = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {own})
     for node in kvnode.playground.nodes:
@@ -81,19 +84,20 @@ def overload(kvnode: Kvnode, seconds: float) -> None:
             os.sched_setaffinity(int(thread), others or {own})
     closed_loop = partial(kvnode.load, PUT_STRONG, 9, 128, seconds, VALUE_SIZE_BYTES, "-d", "1000")
     _, peak = (closed_loop()["per_second"] for _ in ("cold", "warm"))
-    print(f"peak: {peak:,.0f} strong puts a second")
+    print(f"peak: {peak:,.0f} strong puts/s")
     terms = kvnode.terms()
-    for factor, lasting in ((1, seconds), (2, seconds), (5, OVERLOAD_S)):
+    for factor, duration_s in ((1, seconds), (2, seconds), (5, OVERLOAD_S)):
         more = ("-o", str(int(peak * factor)), "-d", "1000")
-        found = kvnode.load(PUT_STRONG, 12, 1_000, lasting, VALUE_SIZE_BYTES, *more)
-        refused = found["bad"].pop("8", 0)
+        found = kvnode.load(PUT_STRONG, 12, 1_000, duration_s, VALUE_SIZE_BYTES, *more)
+        rejected = found["bad"].pop("8", 0)
         other = sum(found["bad"].values())
         print(
-            f"{factor} times that: {found['per_second'] / peak:4.0%} of the peak, p99 {found['p99_us'] / 1000:.0f} ms; "
-            f"{refused:,} refused, {found['late'] + other:,} late or unknown, {found['unsent']:,} never sent",
+            f"{factor}x load: {found['per_second'] / peak:4.0%} of the peak, "
+            f"p99 {found['p99_us'] / 1000:.0f} ms; {rejected:,} rejected, "
+            f"{found['late'] + other:,} late or unknown, {found['unsent']:,} never sent",
             flush=True,
         )
-    memory = max(one["private"] for one in memory_mib(kvnode.playground).values())
+    memory = max(node_memory["private"] for node_memory in memory_mib(kvnode.playground).values())
     print(f"{kvnode.terms() - terms} elections; {memory:.0f} MiB on the largest node")
     time.sleep(5)
     again = closed_loop()["per_second"]
@@ -101,7 +105,7 @@ def overload(kvnode: Kvnode, seconds: float) -> None:
 
 
 def failover(system: System, kills: int) -> list[float]:
-    """Seconds from the kill of a key's leader to the first put of that key that began later and was acknowledged."""
+    """Kill a key's leader repeatedly, and return the seconds until a new put succeeded each time."""
     outages = []
     key = b"bench/failover"
     request = (
@@ -126,19 +130,20 @@ def failover(system: System, kills: int) -> list[float]:
             channel.close()
         system.restart()
     print(
-        f"{system.name}: median {statistics.median(outages):.2f} s, {min(outages):.2f} to {max(outages):.2f} s",
+        f"{system.name}: median {statistics.median(outages):.2f} s, "
+        f"{min(outages):.2f} to {max(outages):.2f} s",
         flush=True,
     )
     return outages
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each burst")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     parser.add_argument("--overload", action="store_true")
     parser.add_argument("--failover", type=int, metavar="KILLS", default=0)
     options = parser.parse_args()
@@ -163,15 +168,15 @@ def main() -> int:
         else:
             ratios = compare(systems, options.rounds, options.seconds)
             if ratios:
-                note(ratios, is_compiled, getattr(systems[-1], "version", ""))
+                append_history(ratios, is_compiled, getattr(systems[-1], "version", ""))
     finally:
         for system in systems:
             system.close()
     return 0
 
 
-def note(ratios: dict[str, float], is_compiled: bool, etcd: str) -> None:
-    """One line of history: what this commit's ratios were."""
+def append_history(ratios: dict[str, float], is_compiled: bool, etcd: str) -> None:
+    """Append this commit's ratios to history.jsonl."""
     git = ["git", "-C", str(HISTORY.parent), "describe", "--always", "--dirty"]
     commit = subprocess.run(git, stdout=subprocess.PIPE, text=True).stdout.strip()
     line = {

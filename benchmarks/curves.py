@@ -1,9 +1,10 @@
-"""How throughput grows with callers, with the size of values, with shards, nodes and keys: the curves of docs/performance.md.
+"""Measure how throughput scales with callers, value size, shards, nodes and keys, for docs/performance.md.
 
-    make curves                                  everything, most of it for ten million keys
-    python benchmarks/curves.py --only callers   or: values, shards, nodes, keys
+All nodes and the load generator share one machine, so trust the shape of a curve rather than its height.
 
-One machine runs all nodes and the loader, so that the shape of a curve counts, not its height.
+Example:
+    make curves                                  # all curves; loading ten million keys takes longest
+    python benchmarks/curves.py --only callers   # or values, shards, nodes, keys
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ WRITERS = 4
 
 
 def draw(title: str, rows: Iterable[tuple[str, dict[str, float]]]) -> None:
-    """A table with a bar for each figure, the longest one of its column being the largest."""
+    """Print a table of bar charts, with each column scaled to its largest value."""
     found = list(rows)
     columns = list(found[0][1])
     top = {column: max(values[column] for _, values in found) or 1.0 for column in columns}
@@ -38,13 +39,14 @@ def draw(title: str, rows: Iterable[tuple[str, dict[str, float]]]) -> None:
     print(f"{'':12}" + "".join(f"{column:<{BAR + 11}}" for column in columns).rstrip())
     for name, values in found:
         cells = (
-            f"{'█' * round(values[one] / top[one] * BAR):<{BAR}} {values[one]:>8,.0f}  " for one in columns
+            f"{'█' * round(values[column] / top[column] * BAR):<{BAR}} {values[column]:>8,.0f}  "
+            for column in columns
         )
         print(f"{name:12}" + "".join(cells).rstrip(), flush=True)
 
 
 def rates(kvnode: Kvnode, connections: int = 8, in_flight: int = 16, value: int = 64) -> dict[str, float]:
-    """Operations a second, of each kind."""
+    """Return the median operations per second for each kind of operation."""
     return {
         operation: statistics.median(
             kvnode.load(operation, connections, in_flight, SECONDS, value)["per_second"]
@@ -55,7 +57,7 @@ def rates(kvnode: Kvnode, connections: int = 8, in_flight: int = 16, value: int 
 
 
 def callers() -> None:
-    """From one caller to a thousand."""
+    """Plot throughput for 1 to 1,024 callers."""
     with_nodes(lambda kvnode: draw("callers", ((str(c * f), rates(kvnode, c, f)) for c, f in LEVELS)))
 
 
@@ -63,27 +65,27 @@ LEVELS = ((1, 1), (2, 2), (4, 4), (4, 16), (8, 32), (8, 128))
 
 
 def values() -> None:
-    """From 16 bytes to 64 KiB."""
+    """Plot throughput for values of 16 bytes to 64 KiB."""
     sizes = (16, 256, 1_024, 4_096, 16_384, 65_536)
     with_nodes(
         lambda kvnode: draw(
-            "bytes of a value, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes)
+            "value size in bytes, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes)
         )
     )
 
 
 def shards() -> None:
-    """From one log's leader to many."""
+    """Plot throughput for 1 to 128 shards."""
     draw("shards, 128 callers", ((str(count), measured(3, count)) for count in (1, 3, 8, 32, 128)))
 
 
 def nodes() -> None:
-    """More copies of everything, on the same two cores."""
+    """Plot throughput for one, three and five nodes on the same machine."""
     draw("nodes, 128 callers", ((str(count), measured(count, 8)) for count in (1, 3, 5)))
 
 
 def keys() -> None:
-    """What keys cost: memory, disk, the time to come back."""
+    """Plot the load rate, memory, disk usage and restart time for up to ten million keys."""
 
     def fill(client: kvclient.Client, first: int) -> int:
         return client.put_many(
@@ -105,24 +107,26 @@ def keys() -> None:
                 disk = disk_mib(kvnode.playground)
                 name = kvnode.playground.nodes[0].name
                 kvnode.playground.kill(name)
-                back = time.monotonic()
+                restarted_at = time.monotonic()
                 kvnode.playground.start(name)
                 kvnode.playground.wait_caught_up(name)
                 yield (
                     f"{goal:,}",
                     {
                         "puts/s in batches": (goal - before) / took,
-                        "private MiB a node": statistics.median(one["private"] for one in memory.values()),
-                        "disk MiB a node": statistics.median(disk.values()),
-                        "ms until it is back": (time.monotonic() - back) * 1000,
+                        "private MiB per node": statistics.median(
+                            node["private"] for node in memory.values()
+                        ),
+                        "disk MiB per node": statistics.median(disk.values()),
+                        "restart ms": (time.monotonic() - restarted_at) * 1000,
                     },
                 )
 
-    with_nodes(lambda kvnode: draw("keys of 13 bytes with values of 100", grow(kvnode)))
+    with_nodes(lambda kvnode: draw("13-byte keys with 100-byte values", grow(kvnode)))
 
 
 def with_nodes(use: Callable[[Kvnode], None], count: int = 3, shard_count: int = 8) -> None:
-    """Lets a cluster be used, and takes it away."""
+    """Start a cluster, call `use` with it, and delete it."""
     kvnode = Kvnode(count, shard_count)
     try:
         use(kvnode)
@@ -131,7 +135,7 @@ def with_nodes(use: Callable[[Kvnode], None], count: int = 3, shard_count: int =
 
 
 def measured(count: int, shard_count: int) -> dict[str, float]:
-    """The rates of a cluster of its own."""
+    """Return the throughput of a new cluster with the given numbers of nodes and shards."""
     found: dict[str, float] = {}
     with_nodes(lambda kvnode: found.update(rates(kvnode)), count, shard_count)
     return found
@@ -141,7 +145,7 @@ CURVES = {"callers": callers, "values": values, "shards": shards, "nodes": nodes
 
 
 def main() -> int:
-    """Draw them."""
+    """Draw the selected curves and return the exit code."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

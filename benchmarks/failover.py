@@ -1,10 +1,12 @@
-"""How long strong writes stop when the leader of a busy shard dies: kill -9, again and again, under load.
+"""Measure how long strong writes are unavailable after the leader of a busy shard is killed.
 
+Closed-loop writers put new keys through the SDK, half of them to one shard, whose leader is repeatedly killed
+with SIGKILL. An outage lasts from the kill until a write to that shard that began after the kill is
+acknowledged. The node restarts and catches up before the next kill. The median outage must be under 2 s, and
+no acknowledged write may be lost.
+
+Example:
     python benchmarks/failover.py [--kills 20]
-
-Callers write new keys through the SDK, one after the other; half of them to one shard, whose leader is killed. What is measured
-is the time from the kill to the first acknowledgement of a write to that shard that began after it. The killed node is started
-again and catches up before the next kill. In the end every acknowledged write must be there. Bound: the median is under 2 s.
 """
 
 from __future__ import annotations
@@ -27,24 +29,24 @@ BUSY = b"{busy}"
 
 
 class Load:
-    """Closed-loop writers and what they were promised."""
+    """Closed-loop writers that record the start and end time of every acknowledged write."""
 
     def __init__(self, client: kvclient.AsyncClient, writers: int) -> None:
         self.client = client
         self.writers = writers
         self.acked: dict[bytes, tuple[float, float]] = {}
-        self.unknown = self.failed = 0
-        self.over = False
-        self._changed = asyncio.Condition()
+        self.unknown = 0
+        self.failed = 0
+        self.stopped = False
 
     async def run(self) -> None:
-        """Write until `over`."""
+        """Write until `stopped` is set."""
         await asyncio.gather(*(self._write(number) for number in range(self.writers)))
 
     async def _write(self, writer: int) -> None:
         tag = BUSY if writer % 2 == 0 else b""
         for count in itertools.count():
-            if self.over:
+            if self.stopped:
                 return
             key = f"load/{writer}/{count}".encode() + tag
             began = time.monotonic()
@@ -59,7 +61,7 @@ class Load:
             await asyncio.sleep(0.002)
 
     async def first_after(self, moment: float) -> float:
-        """Seconds from `moment` to the first acknowledgement in the busy shard of a write that began later."""
+        """Return the seconds from `moment` until the busy shard acknowledges a write that began after it."""
         while True:
             ends = [end for key, (began, end) in self.acked.items() if began >= moment and BUSY in key]
             if ends:
@@ -67,13 +69,13 @@ class Load:
             await asyncio.sleep(0.005)
 
     def gap_s(self, since: float, until: float) -> float:
-        """The longest time without an acknowledgement in the busy shard."""
+        """Return the longest time in the given window in which the busy shard acknowledged nothing."""
         ends = sorted(end for key, (_, end) in self.acked.items() if BUSY in key and since <= end <= until)
         return max(later - earlier for earlier, later in itertools.pairwise([since, *ends, until]))
 
 
 async def run(playground: Playground, kills: int, writers: int) -> int:
-    """The measurement."""
+    """Run the measurement, print the results, and return the exit code."""
     outages: list[float] = []
     gaps: list[float] = []
     restarts: list[float] = []
@@ -101,7 +103,7 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
             restarts.append(restart_s)
             took = f"writes after {outage_s:.3f} s, longest gap {gap_s:.3f} s, back after {restart_s:.2f} s"
             print(f"kill {number + 1:2} of {victim}: {took}", flush=True)
-        load.over = True
+        load.stopped = True
         await task
         present = {item.key async for item in client.range(prefix="load/", keys_only=True, timeout=20)}
     lost = [key for key in load.acked if key not in present]
@@ -111,21 +113,21 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
     print(summary("longest gap in the busy shard", gaps, "s"))
     print(summary("start to caught up and serving", restarts, "s"))
     print(
-        f"{len(load.acked):,} writes acknowledged, {load.unknown} outcomes unknown, {load.failed} failed definitely"
+        f"{len(load.acked):,} writes acknowledged, {load.unknown} with unknown outcome, {load.failed} failed"
     )
     median_s = statistics.median(outages)
     return verdict(
         {
             f"the median of {kills} outages, {median_s:.2f} s, is under {MEDIAN_S_MAX} s": median_s
             < MEDIAN_S_MAX,
-            f"no acknowledged write is lost ({len(lost)} are)": not lost,
+            f"no acknowledged write is lost ({len(lost)} lost)": not lost,
             "all replicas of all shards agree": equal == playground.shards,
         }
     )
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,8 +1,7 @@
-"""What a cluster costs when nobody uses it: the processor time of three idle nodes.
+"""Measure the CPU usage of three idle nodes, which must stay under 10 % of one core in total.
 
+Example:
     python benchmarks/idle.py [--seconds 20]
-
-Bound: under 10 % of one core for all three nodes together.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ from measure import cluster, machine, memory_mib, usage, verdict
 
 CORES_MAX = 0.10
 SETTLE_S = 8.0
-"""Elections, the first flush of caches, and transfers of leadership to the preferred nodes are over by then."""
+"""The time for elections, the first flush, and leadership transfers to the preferred nodes to complete."""
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -35,9 +34,10 @@ def main() -> int:
     total = sum(cores.values())
     print(machine())
     for name, used in cores.items():
-        each = memory[name]
+        node_memory = memory[name]
         print(
-            f"{name}: {used:.1%} of a core, {each['resident']} MiB resident, {each['private']} MiB of it private"
+            f"{name}: {used:.1%} of a core, {node_memory['resident']} MiB resident, "
+            f"{node_memory['private']} MiB private"
         )
     return verdict({f"three idle nodes use {total:.1%} of a core, under {CORES_MAX:.0%}": total < CORES_MAX})
 

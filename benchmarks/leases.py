@@ -1,6 +1,9 @@
-"""What expiry, leases and locks cost; the hand-over of a lock beside etcd's and redis-py's, where those are installed.
+"""Measure the cost of key expiry, leases and locks.
 
-python benchmarks/leases.py [--only hand-over waiters lateness mass leases] [--leases 100000]
+Lock handover is compared with etcd and redis-py if they are installed.
+
+Example:
+    python benchmarks/leases.py [--only hand-over waiters lateness mass leases] [--leases 100000]
 """
 
 from __future__ import annotations
@@ -29,17 +32,20 @@ from kvcommon.transport import async_channel
 from kvctl.playground.cluster import free_base_port
 
 Locker = Callable[[int], AbstractAsyncContextManager[Any]]
-"""Makes the lock for one of two contenders."""
+"""Returns the lock for contender 0 or 1."""
 
 
 def spread(seconds: Sequence[float]) -> str:
-    """In milliseconds."""
-    cuts = statistics.quantiles(seconds, n=100, method="inclusive")
-    return f"least {min(seconds) * 1e3:.1f}, p50 {cuts[49] * 1e3:.1f}, p99 {cuts[98] * 1e3:.1f}, most {max(seconds) * 1e3:.1f} ms"
+    """Format the minimum, median, p99 and maximum of durations in milliseconds."""
+    percentiles = statistics.quantiles(seconds, n=100, method="inclusive")
+    return (
+        f"min {min(seconds) * 1e3:.1f}, p50 {percentiles[49] * 1e3:.1f}, "
+        f"p99 {percentiles[98] * 1e3:.1f}, max {max(seconds) * 1e3:.1f} ms"
+    )
 
 
 async def metric(system: Kvnode, name: str) -> list[float]:
-    """Of each node, summed over its labels."""
+    """Return the value of a metric on each node, summed over its labels."""
     sums = []
     for address in system.addresses:
         async with async_channel("kvwire", address) as channel:
@@ -57,15 +63,15 @@ async def metric(system: Kvnode, name: str) -> list[float]:
 
 
 async def etcd_locker(stack: AsyncExitStack, program: str) -> Locker:
-    """Its lock service at its leader, with a lease for each contender that is granted once."""
+    """Start etcd and return a locker that uses its leader's lock service, with one lease per contender."""
     etcd = stack.enter_context(closing(Etcd(program)))
     channel = await stack.enter_async_context(async_channel("kvwire", etcd.leaders([b""])[b""]))
-    for who in (0, 1):
-        await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(bytes([8, 127, 16, who + 1]))
+    for contender in (0, 1):
+        await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(bytes([8, 127, 16, contender + 1]))
 
     @asynccontextmanager
-    async def lock(who: int) -> AsyncIterator[None]:
-        held = await channel.unary_unary("/v3lockpb.Lock/Lock")(field(1, b"job") + bytes([16, who + 1]))
+    async def lock(contender: int) -> AsyncIterator[None]:
+        held = await channel.unary_unary("/v3lockpb.Lock/Lock")(field(1, b"job") + bytes([16, contender + 1]))
         yield
         await channel.unary_unary("/v3lockpb.Lock/Unlock")(field(1, fields_of(held)[2]))
 
@@ -73,7 +79,7 @@ async def etcd_locker(stack: AsyncExitStack, program: str) -> Locker:
 
 
 async def redis_locker(stack: AsyncExitStack) -> Locker:
-    """One server without a disk, and the lock's defaults: a waiter asks ten times a second."""
+    """Start Redis without persistence and return a locker, whose waiters poll ten times per second."""
     import redis.asyncio
 
     port = free_base_port(1)
@@ -83,39 +89,40 @@ async def redis_locker(stack: AsyncExitStack) -> Locker:
     stack.callback(server.terminate)
     await server.stdout.readuntil(b"Ready to accept")
     client = await stack.enter_async_context(redis.asyncio.Redis(host="127.0.0.1", port=port))
-    return lambda who: client.lock("job", timeout=15)
+    return lambda contender: client.lock("job", timeout=15)
 
 
 async def hand_over(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
-    """From a release until the one who waited holds; and taking and releasing a lock that is free."""
+    """Measure the time from a release until the waiter has the lock, and the cost of an uncontended lock."""
 
-    async def follow(lock: Locker) -> float:
+    async def acquire(lock: Locker) -> float:
         async with lock(1):
             return time.perf_counter()
 
     async with AsyncExitStack() as stack:
-        lockers: dict[str, Locker] = {"kvnode": lambda who: kv.lock("job")}
+        lockers: dict[str, Locker] = {"kvnode": lambda contender: kv.lock("job")}
         if program := etcd_program():
             lockers["etcd"] = await etcd_locker(stack, program)
         if shutil.which("redis-server") and importlib.util.find_spec("redis"):
             lockers["redis-py"] = await redis_locker(stack)
-        waits, free = ({name: list[float]() for name in lockers} for _ in range(2))
+        waits = {name: list[float]() for name in lockers}
+        free = {name: list[float]() for name in lockers}
         for number in range(100):
             for name, lock in lockers.items():
                 async with lock(0):
-                    waiter = asyncio.create_task(follow(lock))
+                    waiter = asyncio.create_task(acquire(lock))
                     await asyncio.sleep(0.02 + number / 1000)
                     released = time.perf_counter()
                 waits[name].append(await waiter - released)
                 began = time.perf_counter()
-                await follow(lock)
+                await acquire(lock)
                 free[name].append(time.perf_counter() - began)
     for name in lockers:
-        print(f"{name:9} hand-over: {spread(waits[name])}; a free lock: {spread(free[name])}")
+        print(f"{name:9} hand-over: {spread(waits[name])}; uncontended: {spread(free[name])}")
 
 
 async def waiters(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
-    """A thousand, of one lock."""
+    """Measure how long 1,000 waiters take to pass through one lock, and how many wake-ups that causes."""
 
     async def wait() -> None:
         async with kv.lock("crowd"):
@@ -130,11 +137,11 @@ async def waiters(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
     await crowd
     took = time.perf_counter() - began
     woken = sum(await metric(system, "kvnode_watch_events_total")) - before
-    print(f"1,000 waiters: all have held after {took:.1f} s; {woken:.0f} were woken")
+    print(f"1,000 waiters: all acquired the lock within {took:.1f} s, with {woken:.0f} wake-ups")
 
 
 async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
-    """From sending a put until a watch tells of the key's end, less its time; beside 32 callers who put all they can."""
+    """Measure how long after its TTL a watch reports a key's expiry, while 32 callers put at full speed."""
     sent = dict[bytes, float]()
     late = []
 
@@ -150,11 +157,11 @@ async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
         while len(late) < 2_000:
             key = (await ends.next()).key
             late.append(time.monotonic() - sent[key] - 1)
-    print(f"expiry beside {(await work)[0]['per_second']:.0f} puts/s is late by: {spread(late)}")
+    print(f"expiry delay during {(await work)[0]['per_second']:.0f} puts/s: {spread(late)}")
 
 
 async def mass(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
-    """100,000 keys that are due within the same second."""
+    """Measure the expiry of 100,000 keys within the same second, and its effect on reads."""
     due = time.monotonic() + 45
     for part in range(100):
         await kv.put_many(
@@ -174,19 +181,18 @@ async def mass(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
     reader = asyncio.create_task(read())
     for name, what in (
         ("kvnode_expiring_keys", "100,000 keys are gone"),
-        ("kvnode_tombstones", "their tombstones"),
+        ("kvnode_tombstones", "their tombstones are gone"),
     ):
         while sum(await metric(system, name)):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         print(f"{what} after {time.monotonic() - due:.1f} s; strong reads until then: {spread(reads)}")
     reader.cancel()
-    print(
-        f"elections meanwhile: {sum(await metric(system, 'kvnode_elections_started_total')) - elections:.0f}"
-    )
+    elections_after = sum(await metric(system, "kvnode_elections_started_total"))
+    print(f"elections during expiry: {elections_after - elections:.0f}")
 
 
 async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
-    """Of 30 s, of 100 clients."""
+    """Measure the CPU cost of the 30 s leases of 100 clients, and whether they survive a restart."""
 
     async def cores(seconds: float) -> str:
         before = await metric(system, "process_cpu_seconds_total")
@@ -200,7 +206,7 @@ async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
             await held[-1].id_for(os.urandom(8))
 
     held: list[kvclient.AsyncLease] = []
-    print(f"without leases the nodes take {await cores(5)} of a core", flush=True)
+    print(f"without leases, the nodes use {await cores(5)} of a core", flush=True)
     async with AsyncExitStack() as stack:
         await asyncio.gather(
             *[
@@ -208,18 +214,18 @@ async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
                 for _ in range(100)
             ]
         )
-        print(f"with {len(held):,}: {await cores(30)}", flush=True)
+        print(f"with {len(held):,} leases: {await cores(30)}", flush=True)
         for name in system.playground.names:
             for step in (system.playground.stop, system.playground.start, system.playground.wait_caught_up):
                 await asyncio.to_thread(step, name)
         await asyncio.sleep(31)
         lost = sum(bool(lease.lost) for lease in held)
-        living = sum(await metric(system, "kvnode_leases"))
-        print(f"31 s after a rolling restart {lost} are lost, {living:,.0f} live")
+        alive = sum(await metric(system, "kvnode_leases"))
+        print(f"31 s after a rolling restart, {lost} leases are lost and {alive:,.0f} are alive")
 
 
 async def main() -> None:
-    """Run it."""
+    """Run the selected measurements."""
     parts = {part.__name__.replace("_", "-"): part for part in (hand_over, waiters, lateness, mass, leases)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))

@@ -1,6 +1,7 @@
-"""Load generators in C, which are the same for every server: grpcload (ours, built on first use) and h2load (Debian's).
+"""Wrappers for two load generators written in C: our grpcload, built on first use, and nghttp2's h2load.
 
-grpcload counts only calls whose grpc-status is 0, but has no TLS and no streams; h2load has both, and looks at HTTP alone.
+grpcload counts only calls with grpc-status 0, but supports neither TLS nor streams. h2load supports both, but
+checks only the HTTP status.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 
 
 class Failed(Exception):
-    """A measurement that cannot be had, and why."""
+    """A measurement could not be completed."""
 
 
 HERE = Path(__file__).resolve().parent
@@ -25,40 +26,42 @@ WARM_UP_S = 0.3
 
 
 def build_grpcload() -> Path:
-    """The loader's binary, built when its source is newer; exits with what is missing."""
+    """Return the path of grpcload, compiling it if it is out of date. Exit with a hint if that fails."""
     source = HERE / "grpcload.c"
     if BINARY.exists() and BINARY.stat().st_mtime >= source.stat().st_mtime:
         return BINARY
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         raise SystemExit(
-            "The load generator is in C, and there is no compiler: on Debian, apt-get install gcc libnghttp2-dev."
+            "Cannot build the load generator: no C compiler found. "
+            "On Debian, run apt-get install gcc libnghttp2-dev."
         )
     BINARY.parent.mkdir(exist_ok=True)
-    made = subprocess.run(
+    completed = subprocess.run(
         [compiler, "-O2", "-o", BINARY, source, "-lnghttp2"],
         stderr=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
         text=True,
     )
-    if made.returncode:
-        hint = "On Debian, apt-get install libnghttp2-dev.\n" if "nghttp2" in made.stderr else ""
-        raise SystemExit(f"{hint}{source.name} does not compile:\n{made.stderr}")
+    if completed.returncode:
+        hint = "On Debian, run apt-get install libnghttp2-dev.\n" if "nghttp2" in completed.stderr else ""
+        raise SystemExit(f"{hint}{source.name} does not compile:\n{completed.stderr}")
     return BINARY
 
 
 def find_h2load() -> str:
-    """The path of h2load; exits with the package that has it."""
+    """Return the path of h2load, or exit with a hint on how to install it."""
     found = shutil.which("h2load")
     if found is None:
         raise SystemExit(
-            "TLS and streams need h2load: on Debian, apt-get install nghttp2-client. Or leave them out with --only."
+            "The tls and watch scenarios need h2load. "
+            "On Debian, run apt-get install nghttp2-client, or skip them with --only."
         )
     return found
 
 
 def grpcload(target: str, path: str, connections: int, in_flight: int, seconds: float) -> dict[str, Any]:
-    """A closed loop of unary calls; what the loader says of it. Raises `Failed` when a call fails."""
+    """Run a closed loop of unary calls and return grpcload's report. Raise `Failed` if a call fails."""
     with tempfile.NamedTemporaryFile("w", suffix=".keys") as keys:
         keys.write("".join(f"0 bench/key-{number:08}\n" for number in range(1_000)))
         keys.flush()
@@ -75,15 +78,15 @@ def grpcload(target: str, path: str, connections: int, in_flight: int, seconds: 
             "-m",
             in_flight,
         ]
-        said = _run([*command, "-s", seconds, "-w", WARM_UP_S], seconds)
-    found: dict[str, Any] = json.loads(said)
+        output = _run([*command, "-s", seconds, "-w", WARM_UP_S], seconds)
+    found: dict[str, Any] = json.loads(output)
     if found["bad"] or found["transport_errors"] or not found["good"]:
-        raise Failed(f"calls of {path} failed: {said}")
+        raise Failed(f"calls of {path} failed: {output}")
     return found
 
 
-class Answered(NamedTuple):
-    """Requests that were answered, and how many there were a second."""
+class RequestCount(NamedTuple):
+    """The number and rate of successful requests."""
 
     total: int
     per_second: float
@@ -91,30 +94,30 @@ class Answered(NamedTuple):
 
 def h2load(
     url: str, connections: int, in_flight: int, *, seconds: float | None = None, calls: int = 0
-) -> Answered:
-    """Requests for a time or a number of calls. Raises `Failed` when one fails."""
+) -> RequestCount:
+    """Send requests for `seconds`, or else `calls` requests. Raise `Failed` if a request fails."""
     with tempfile.NamedTemporaryFile(suffix=".body") as body:
         body.write(b"\0\0\0\0\x14" + b"k" * 20)  # one message of 20 bytes, not compressed
         body.flush()
         command: Sequence[Any] = [find_h2load(), "-c", connections, "-m", in_flight, "-d", body.name]
         amount = ["-D", f"{round(seconds * 1000)}ms"] if seconds else ["-n", calls]
         headers = ["-H", "content-type: application/grpc", "-H", "te: trailers"]
-        said = _run([*command, *amount, *headers, url], seconds or 30)
-    rate = re.search(r"finished in .*?, ([\d.]+) req/s", said)
-    counted = re.search(r"(\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", said)
+        output = _run([*command, *amount, *headers, url], seconds or 30)
+    rate = re.search(r"finished in .*?, ([\d.]+) req/s", output)
+    counted = re.search(r"(\d+) succeeded, (\d+) failed, (\d+) errored, (\d+) timeout", output)
     if rate is None or counted is None or counted[1] == "0" or any(int(counted[i]) for i in (2, 3, 4)):
-        raise Failed(f"h2load {url}:\n{said}")
-    return Answered(int(counted[1]), float(rate[1]))
+        raise Failed(f"h2load {url}:\n{output}")
+    return RequestCount(int(counted[1]), float(rate[1]))
 
 
 def _run(command: Sequence[Any], seconds: float) -> str:
-    """What a loader prints; it is ended when it takes far longer than it was told to."""
-    words = [str(word) for word in command]
+    """Run a load generator and return its output. Kill it if it runs 30 s longer than `seconds`."""
+    argv = [str(argument) for argument in command]
     try:
         return subprocess.run(
-            words, stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 30
+            argv, stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 30
         ).stdout
     except subprocess.TimeoutExpired:
-        raise Failed(f"{' '.join(words)} takes more than {seconds + 30:.0f} s") from None
+        raise Failed(f"{' '.join(argv)} did not finish within {seconds + 30:.0f} s") from None
     except subprocess.CalledProcessError as error:
         raise Failed(str(error)) from None

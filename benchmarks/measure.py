@@ -1,7 +1,4 @@
-"""What the benchmarks share: a cluster in a directory of its own, what its processes cost, and how figures are shown.
-
-Owns no workload. Processes are ended by their ids, through `Playground`; directories are removed in the end.
-"""
+"""Helpers shared by the benchmarks: temporary clusters, resource usage of nodes, and result formatting."""
 
 from __future__ import annotations
 
@@ -33,32 +30,32 @@ CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 def cluster(
     nodes: int = 3, shards: int = 8, settings: Mapping[str, Any] | None = None
 ) -> Iterator[Playground]:
-    """A running cluster on loopback and on the disk of the temporary directory."""
+    """Run a cluster on the loopback interface in a temporary directory, and delete it afterwards."""
     directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
-    made = Playground.create(
+    playground = Playground.create(
         directory / "cluster", nodes, free_base_port(nodes), shards=shards, settings=settings
     )
     try:
-        made.up()
-        yield made
+        playground.up()
+        yield playground
     finally:
-        made.down()
+        playground.down()
         shutil.rmtree(directory)
 
 
 def end_cleanly() -> None:
-    """From now on SIGTERM ends this program as Ctrl-C does: it takes its nodes with it."""
+    """Make SIGTERM raise KeyboardInterrupt, so that the benchmark stops its nodes before it exits."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 class Usage(NamedTuple):
-    """What processes have used since they started."""
+    """The cumulative CPU time of each node's process at one point in time."""
 
     at_s: float
     cpu_s: dict[str, float]
 
     def cores_since(self, before: Usage) -> dict[str, float]:
-        """Cores used by each process between two moments: 0.1 is a tenth of a core."""
+        """Return the average number of cores that each process has used since `before`."""
         seconds = self.at_s - before.at_s
         return {
             name: (cpu - before.cpu_s[name]) / seconds
@@ -68,7 +65,7 @@ class Usage(NamedTuple):
 
 
 def usage(playground: Playground) -> Usage:
-    """User and system time of every node's process, from /proc."""
+    """Read the user and system time of every node's process from /proc."""
     cpu = {}
     for node in playground.nodes:
         if node.pid is not None:
@@ -78,7 +75,7 @@ def usage(playground: Playground) -> Usage:
 
 
 def memory_mib(playground: Playground) -> dict[str, dict[str, float]]:
-    """Of every node's process, in MiB: what is resident, and of that what is private memory and what is mapped file."""
+    """Return the resident, private, file-mapped and peak memory of each node's process in MiB."""
     found = {}
     for node in playground.nodes:
         if node.pid is not None:
@@ -88,8 +85,8 @@ def memory_mib(playground: Playground) -> dict[str, dict[str, float]]:
                 if ":" in line
             )
             found[node.name] = {
-                what: round(int(lines[field].split()[0]) / 1024, 1)
-                for what, field in (
+                label: round(int(lines[field].split()[0]) / 1024, 1)
+                for label, field in (
                     ("resident", "VmRSS"),
                     ("private", "RssAnon"),
                     ("mapped", "RssFile"),
@@ -100,7 +97,7 @@ def memory_mib(playground: Playground) -> dict[str, dict[str, float]]:
 
 
 def disk_mib(playground: Playground) -> dict[str, float]:
-    """Blocks of every node's data directory, in MiB."""
+    """Return the allocated size of each node's data directory in MiB."""
     return {
         node.name: round(sum(f.stat().st_blocks for f in node.data_path.rglob("*") if f.is_file()) / 2048, 1)
         for node in playground.nodes
@@ -108,13 +105,13 @@ def disk_mib(playground: Playground) -> dict[str, float]:
 
 
 def machine() -> str:
-    """Where the figures are from."""
+    """Describe the Python version, core count and load of this machine."""
     load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
     return f"Python {platform.python_version()}, {os.cpu_count()} cores, load average {load}"
 
 
 def summary(name: str, values: Sequence[float], unit: str) -> str:
-    """Median, average and extremes in a line."""
+    """Format the median, average, minimum and maximum in one line."""
     return (
         f"{name}: median {statistics.median(values):.3f} {unit}, average {statistics.fmean(values):.3f}, "
         f"min {min(values):.3f}, max {max(values):.3f} ({len(values)} values)"
@@ -122,7 +119,7 @@ def summary(name: str, values: Sequence[float], unit: str) -> str:
 
 
 def verdict(claims: Mapping[str, bool]) -> int:
-    """Print which bounds hold; the exit code."""
+    """Print whether each bound holds, and return the exit code."""
     for claim, holds in claims.items():
         print(f"{'holds ' if holds else 'BROKEN'}  {claim}")
     sys.stdout.flush()
@@ -130,7 +127,7 @@ def verdict(claims: Mapping[str, bool]) -> int:
 
 
 def kvctl(playground: Playground, *arguments: object) -> Any:
-    """What a command answers, as JSON."""
+    """Run a kvctl command against the playground and return its first JSON document."""
     command = [
         sys.executable,
         "-m",
@@ -149,8 +146,10 @@ def kvctl(playground: Playground, *arguments: object) -> Any:
 async def steady_puts(
     kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300, keys: int = 1_000
 ) -> list[float]:
-    """Strong puts of random keys at a fixed rate, whatever became of those before, while something lasts; the seconds of each.
-    None may fail."""
+    """Send strong puts of random keys in an open loop until `until` completes, and return their latencies.
+
+    Latencies are in seconds. A failed put raises an exception.
+    """
     seconds: list[float] = []
 
     async def put() -> None:
@@ -158,7 +157,7 @@ async def steady_puts(
         await kv.put(b"bench/%08d" % random.randrange(keys), bytes(100))
         seconds.append(time.monotonic() - began)
 
-    gc.freeze()  # (This process's own pauses would be in the tail.)
+    gc.freeze()  # Keep this process's garbage collection pauses out of the tail latency.
     began = time.monotonic()
     number = 0
     async with asyncio.TaskGroup() as puts:
@@ -170,19 +169,23 @@ async def steady_puts(
 
 
 def p99_ms(seconds: Sequence[float]) -> float:
-    """Of durations."""
+    """Return the 99th percentile, in milliseconds, of durations given in seconds."""
     return sorted(seconds)[int(len(seconds) * 0.99)] * 1000
 
 
-def tail_within(what: str, busy: Sequence[float], factor: float, quiet: Sequence[float]) -> dict[str, bool]:
-    """Prints both; the claim about their p99. That of a typical thousand puts leaves out what is rare, as a disk that
-    stalls."""
-    for name, seconds in (("quiet", quiet), (what, busy)):
+def tail_within(label: str, busy: Sequence[float], factor: float, quiet: Sequence[float]) -> dict[str, bool]:
+    """Print both latency distributions, and check that the busy p99 is at most `factor` times the baseline.
+
+    The output includes the median p99 over windows of 1,000 puts, which excludes rare events such as disk
+    stalls.
+    """
+    for name, seconds in (("baseline", quiet), (label, busy)):
         typical = statistics.median(p99_ms(seconds[at : at + 1_000]) for at in range(0, len(seconds), 1_000))
         print(
-            f"{name}: {len(seconds):,} puts; p50 {statistics.median(seconds) * 1000:.1f} ms, p99 {p99_ms(seconds):.1f}, "
-            f"of a typical thousand {typical:.1f}; longest {max(seconds) * 1000:.0f}",
+            f"{name}: {len(seconds):,} puts; p50 {statistics.median(seconds) * 1000:.1f} ms, "
+            f"p99 {p99_ms(seconds):.1f}, median p99 per 1,000 puts {typical:.1f}, "
+            f"max {max(seconds) * 1000:.0f}",
             flush=True,
         )
     ratio = p99_ms(busy) / p99_ms(quiet)
-    return {f"p99 {what} is {ratio:.2f} times the quiet one, at most {factor:g}": ratio <= factor}
+    return {f"p99 {label} is {ratio:.2f} times the baseline, at most {factor:g}": ratio <= factor}

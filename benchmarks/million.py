@@ -1,10 +1,11 @@
-"""A million keys of 100 bytes: how long they take to load, what they cost, and how long a node takes to come back.
+"""Measure the load time, memory, disk usage and restart time of a cluster with a million keys.
 
+Loader processes write 100-byte values in batches through the SDK. One node is then restarted twice, after
+SIGKILL and after a graceful stop, and finally all keys are counted. A restart must take under 5 s, and a
+node's private memory must stay under 512 MiB.
+
+Example:
     python benchmarks/million.py [--keys 1000000] [--loaders 2]
-
-Loaders write in batches through the SDK, which sends each batch's operations to their shards' leaders. Then one node is killed
-with kill -9 and started again: the time until it serves, and until it has caught up with every shard's leader. The same with a
-graceful stop. All keys are counted afterwards. Bounds: a restart takes under 5 s; a node's private memory is bounded.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ VALUE_SIZE_BYTES = 100
 
 
 async def _load(uri: str, first: int, last: int, consistency: str) -> int:
-    """Write the keys [first, last); the operations that had to be tried again."""
-    again = 0
+    """Write the keys numbered `first` to `last` - 1, and return the number of retried operations."""
+    retries = 0
     rng = random.Random(first)
     numbers = iter(range(first, last, BATCH))
     async with kvclient.connect(uri) as client:
 
         async def loader() -> None:
-            nonlocal again
+            nonlocal retries
             for begin in numbers:
                 missing = [f"key/{number:08}" for number in range(begin, min(begin + BATCH, last))]
                 while missing:
@@ -49,10 +50,10 @@ async def _load(uri: str, first: int, last: int, consistency: str) -> int:
                         for key, result in zip(missing, results, strict=True)
                         if isinstance(result, kvclient.KvError)
                     ]
-                    again += len(missing)
+                    retries += len(missing)
 
         await asyncio.gather(*(loader() for _ in range(BATCHES_IN_FLIGHT)))
-    return again
+    return retries
 
 
 def _process(arguments: tuple[str, int, int, str]) -> int:
@@ -60,12 +61,12 @@ def _process(arguments: tuple[str, int, int, str]) -> int:
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--loaders", type=int, default=1, help="processes that load")
+    parser.add_argument("--loaders", type=int, default=1, help="number of loader processes")
     parser.add_argument("--consistency", choices=["strong", "eventual"], default="strong")
     options = parser.parse_args()
     claims: dict[str, bool] = {}
@@ -80,12 +81,10 @@ def main() -> int:
         before = usage(playground)
         began = time.monotonic()
         with get_context("spawn").Pool(options.loaders) as pool:
-            again = sum(pool.map(_process, parts))
+            retries = sum(pool.map(_process, parts))
         load_s = time.monotonic() - began
         cores = usage(playground).cores_since(before)
-        print(
-            f"loaded in {load_s:.1f} s: {options.keys / load_s:,.0f} keys a second; {again} operations tried again"
-        )
+        print(f"loaded in {load_s:.1f} s: {options.keys / load_s:,.0f} keys/s; {retries} operations retried")
         print("cores used while loading:", {name: round(used, 2) for name, used in cores.items()})
         claims[f"the load takes {load_s:.0f} s, under {LOAD_S_MAX:.0f} s"] = load_s < LOAD_S_MAX
         for name in playground.names:
@@ -105,7 +104,8 @@ def main() -> int:
             playground.wait_caught_up(name, 120)
             caught_up_s = time.monotonic() - began
             print(
-                f"{how}: ended in {ended_s:.2f} s, serves after {serves_s:.2f} s, caught up after {caught_up_s:.2f} s"
+                f"{how}: exited in {ended_s:.2f} s, responded after {serves_s:.2f} s, "
+                f"caught up after {caught_up_s:.2f} s"
             )
             claims[f"a restart after {how} takes {caught_up_s:.2f} s, under {RESTART_S_MAX:.0f} s"] = (
                 caught_up_s < RESTART_S_MAX
@@ -116,7 +116,7 @@ def main() -> int:
             began = time.monotonic()
             count = client.count(prefix="key/", timeout=120)
             print(f"{count:,} keys counted in {time.monotonic() - began:.1f} s")
-        claims[f"all {options.keys:,} keys are there ({count:,})"] = count == options.keys
+        claims[f"all {options.keys:,} keys are present ({count:,} counted)"] = count == options.keys
     return verdict(claims)
 
 

@@ -1,11 +1,14 @@
-"""Measures how long planned work makes clients wait.
+"""Measure how long restarts, membership changes and flushes make clients wait.
 
+`restart` restarts three nodes in quick succession. `resize` grows a cluster from one node to five and shrinks
+it again. In both, 16 callers write to all shards through the SDK. No write may fail or take 500 ms, and a
+node must stop within 5 s.
+
+`flush` commits 20,000 rows to LMDB in a thread. 99 % of the event loop's iterations must take less than 10
+ms, and none may take 100 ms. All bounds assume an otherwise idle machine.
+
+Example:
     python benchmarks/pauses.py [restart] [resize] [flush]
-
-restart: three nodes are restarted, one right after the other. resize: a cluster grows from one node to three and five, and
-shrinks to one. In both, 16 callers write to all shards through the SDK. Bounds: no write fails or waits for 500 ms, and a node
-stops within 5 s. flush: a thread commits 20,000 rows to LMDB. Bound: 99 % of the event loop's iterations take less than 10 ms,
-and none takes 100 ms. The bounds assume an otherwise idle machine.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ async def write_during(name: str, playground: Playground, work: Callable[[], Non
         await asyncio.gather(working, *map(write, range(CALLERS)))
     print(summary(f"{name}: strong put", waits, "s"))
     return {
-        f"{name}: no write fails ({len(errors)} do)": not errors,
+        f"{name}: no write fails ({len(errors)} failed)": not errors,
         f"{name}: no write waits for {WAIT_S_MAX} s": max(waits) < WAIT_S_MAX,
     }
 
@@ -95,14 +98,14 @@ async def flush() -> dict[str, bool]:
     urgent = Pacer(time.perf_counter, int, 1).on_thread(rows.items(), lambda: True)
     with tempfile.TemporaryDirectory() as directory:
         store = LmdbStore(Path(directory), 256 << 20)
-        moments = [time.perf_counter()]
+        timestamps = [time.perf_counter()]
         commit = asyncio.get_running_loop().run_in_executor(None, store.commit, {1: urgent})
         while not commit.done():
             await asyncio.sleep(0)
-            moments.append(time.perf_counter())
+            timestamps.append(time.perf_counter())
         await commit
         store.close()
-    pauses_ms = sorted(1000 * (later - earlier) for earlier, later in itertools.pairwise(moments))
+    pauses_ms = sorted(1000 * (later - earlier) for earlier, later in itertools.pairwise(timestamps))
     print(summary("flush: iteration of the event loop", pauses_ms, "ms"))
     return {
         "flush: 99 % of the iterations take less than 10 ms": pauses_ms[len(pauses_ms) * 99 // 100] < 10,
@@ -112,7 +115,7 @@ async def flush() -> dict[str, bool]:
 
 def main() -> int:
     """Run the measurements that the command line names, or all of them."""
-    known = {one.__name__: one for one in (restart, resize, flush)}
+    known = {measurement.__name__: measurement for measurement in (restart, resize, flush)}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,9 +1,10 @@
-"""A strong put's way through a node alone: which modules and functions it passes, and how many coroutines it takes.
+"""Count the modules, functions and coroutines that a strong put passes through on a single node.
 
+The node runs in this process under a profiler, while a client in another process writes. Only functions that
+run during every put are counted, which excludes background work.
+
+Example:
     python benchmarks/put_path.py [--functions]
-
-A node of one member runs in this process and is profiled while a client in another one writes. What counts is what every one of
-the puts does: background work is in some of them only.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from kvnode.process.daemon import Process
 from kvnode.process.sd_notify import SystemdNotifier
 
 ROUNDS = 20
-OURS = ("/kvnode/", "/kvwire/", "/kvclient/")
+PROJECT_PACKAGES = ("/kvnode/", "/kvwire/", "/kvclient/")
 CLIENT = """
 import sys, kvclient
 with kvclient.connect_sync("kv://127.0.0.1:" + sys.argv[1]) as client:
@@ -35,7 +36,7 @@ with kvclient.connect_sync("kv://127.0.0.1:" + sys.argv[1]) as client:
 
 
 class Profile:
-    """What is called while it is set."""
+    """A `sys.setprofile` callback that records the calls of this project's functions."""
 
     def __init__(self) -> None:
         self.functions: Counter[CodeType] = Counter()
@@ -43,19 +44,19 @@ class Profile:
 
     def __call__(self, frame: FrameType, event: str, argument: Any) -> None:
         code = frame.f_code
-        if event == "call" and any(part in code.co_filename for part in OURS):
+        if event == "call" and any(part in code.co_filename for part in PROJECT_PACKAGES):
             self.functions[code] += 1
             if code.co_flags & inspect.CO_COROUTINE:
                 self.coroutines[frame] = code
 
 
 async def main() -> None:
-    """Start, write, print, stop."""
+    """Start a node, profile a series of puts, and print the counts."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--functions", action="store_true", help="name them all")
-    wanted = parser.parse_args()
+    parser.add_argument("--functions", action="store_true", help="list every function")
+    options = parser.parse_args()
     address = f"127.0.0.1:{free_base_port(1)}"
     with tempfile.TemporaryDirectory() as directory:
         config = Config.model_validate(
@@ -74,7 +75,8 @@ async def main() -> None:
         assert client.stdin is not None
         assert client.stdout is not None
         puts = [Profile() for _ in range(ROUNDS)]
-        for number, profile in enumerate([Profile(), *puts]):  # the first one connects, and finds a leader
+        # The first put connects and waits for a leader, so it is not profiled.
+        for number, profile in enumerate([Profile(), *puts]):
             sys.setprofile(profile if number else None)
             client.stdin.write(b"\n")
             await client.stdout.readline()
@@ -88,7 +90,7 @@ async def main() -> None:
     modules = {code.co_filename for code in common}
     print(f"{len(modules)} modules, {len(common)} functions, {coroutines:.0f} coroutines")
     for code in (
-        sorted(common, key=lambda code: (code.co_filename, code.co_firstlineno)) if wanted.functions else ()
+        sorted(common, key=lambda code: (code.co_filename, code.co_firstlineno)) if options.functions else ()
     ):
         print(f"{puts[0].functions[code]:3}  {code.co_qualname:50}  {code.co_filename}:{code.co_firstlineno}")
 

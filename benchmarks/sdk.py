@@ -1,8 +1,10 @@
-"""From Python: the SDK beside a plain grpcio stub that asks etcd, in turns in one run. Strong puts and gets of 64 bytes.
+"""Compare the Python SDK against kvnode with a grpcio stub against etcd, for strong puts and gets.
 
+Values have 64 bytes, and the two clients alternate. The stub serializes protobuf messages as generated code
+would. It uses kvnode's PutRequest, whose key and value have the same field numbers as etcd's.
+
+Example:
     python benchmarks/sdk.py [--rounds 5] [--seconds 1]
-
-The stub makes and reads protobuf messages as a generated one would: kvnode's own, whose key and value are where etcd has them.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ Operation = Callable[[bytes], Any]
 
 
 def operations(client: Any, channel: Any) -> dict[str, tuple[Operation, Operation]]:
-    """Ours, and etcd's."""
+    """Return the kvnode and the etcd implementation of put and get."""
     put, get = (
         channel.unary_unary(Etcd.paths[name], PutRequest.SerializeToString, Empty.FromString)
         for name in (PUT_STRONG, GET_STRONG)
@@ -45,47 +47,47 @@ def operations(client: Any, channel: Any) -> dict[str, tuple[Operation, Operatio
 
 
 async def coroutines(operation: Operation, callers: int, until: float) -> list[float]:
-    """Seconds that each operation took."""
-    took: list[float] = []
+    """Run `callers` coroutines in a closed loop, and return the latency of each operation in seconds."""
+    latencies: list[float] = []
 
     async def call() -> None:
         while (began := time.monotonic()) < until:
             await operation(random.choice(KEYS))
-            took.append(time.monotonic() - began)
+            latencies.append(time.monotonic() - began)
 
     await asyncio.gather(*(call() for _ in range(callers)))
-    return took
+    return latencies
 
 
 async def threads(operation: Operation, callers: int, until: float) -> list[float]:
-    """The same; nothing else runs meanwhile."""
-    took: list[float] = []
+    """Like `coroutines`, but with threads. It blocks the event loop, which has nothing else to do."""
+    latencies: list[float] = []
 
     def call(_: int) -> None:
         while (began := time.monotonic()) < until:
             operation(random.choice(KEYS))
-            took.append(time.monotonic() - began)
+            latencies.append(time.monotonic() - began)
 
     with ThreadPoolExecutor(callers) as pool:
         list(pool.map(call, range(callers)))
-    return took
+    return latencies
 
 
 async def compare(
     run: Any, pairs: dict[str, tuple[Operation, Operation]], callers: int, rounds: int, seconds: float
 ) -> None:
-    """A line for each operation: medians of the rounds, and of their ratios."""
+    """Print one line per operation, with the medians of the results and of their ratios over all rounds."""
     for name, pair in pairs.items():
         rows = []
         for _ in range(rounds):
             row: list[float] = []
             for operation in pair:
                 before = time.process_time()
-                took = await run(operation, callers, time.monotonic() + seconds)
+                latencies = await run(operation, callers, time.monotonic() + seconds)
                 row += [
-                    len(took) / seconds,
-                    statistics.median(took) * 1e3,
-                    (time.process_time() - before) / len(took) * 1e6,
+                    len(latencies) / seconds,
+                    statistics.median(latencies) * 1e3,
+                    (time.process_time() - before) / len(latencies) * 1e6,
                 ]
             rows.append([*row, row[0] / row[3], row[1] / row[4]])
         line = "{:10,.0f}{:8.2f}{:10.0f}" * 2 + "   ×{:.2f}, p50 ×{:.2f}"
@@ -97,7 +99,7 @@ async def compare(
 
 
 async def measure(uri: str, etcd: str, rounds: int, seconds: float) -> None:
-    """Print the table."""
+    """Print the comparison table for the async and the blocking clients."""
     print(
         f"{'':19}" + "".join(f"{name + ' /s':>10}{'p50 ms':>8}{'own µs':>10}" for name in ("kvnode", "etcd"))
     )
@@ -110,12 +112,12 @@ async def measure(uri: str, etcd: str, rounds: int, seconds: float) -> None:
 
 
 def main() -> None:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each burst")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     options = parser.parse_args()
     end_cleanly()
     print(machine())

@@ -1,9 +1,11 @@
-"""What mutual TLS and permissions cost: two clusters, loaded in turns; then a storm of handshakes beside a steady caller.
+"""Measure the cost of mutual TLS and permissions, and the effect of a handshake storm on other clients.
 
+A plaintext cluster and a TLS cluster are loaded in alternating rounds. Callers send gRPC calls through kvwire
+to each key's leader, as a user with write access to one prefix. They share the cores with the nodes, so the
+nodes' CPU time per operation is reported too.
+
+Example:
     python benchmarks/security.py [--rounds 21]
-
-Callers make plain gRPC calls through kvwire, each to its key's leader, as a user who may write one prefix. They share the cores
-with the nodes, so the nodes' processor time for an operation is told, too.
 """
 
 from __future__ import annotations
@@ -56,21 +58,22 @@ RATE = 300
 
 
 async def burst(playground: Playground, credentials: Credentials, method: str) -> tuple[float, float]:
-    """Operations a second, and the nodes' microseconds for each."""
+    """Run a short closed loop. Return the operations per second and the nodes' CPU microseconds for each."""
     async with AsyncExitStack() as stack:
         kv = await stack.enter_async_context(kvclient.connect(playground.uri, credentials=credentials))
         channels = {
-            one: await stack.enter_async_context(async_channel("kvwire", one, (), credentials))
-            for one in playground.endpoints
+            address: await stack.enter_async_context(async_channel("kvwire", address, (), credentials))
+            for address in playground.endpoints
         }
         calls = [
             channels[(await kv.locate(key)).leader].unary_unary(f"/kvapi.v1.KV/{method}")
             for key in KEYS[:CALLERS]
         ]
-        await asyncio.gather(
-            *(one.channel_ready() for one in channels.values())
-        )  # (Handshakes are the storm's subject.)
-        count, before, until = 0, usage(playground), time.monotonic() + BURST_S
+        # Connect first, because handshakes are measured separately.
+        await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
+        count = 0
+        before = usage(playground)
+        until = time.monotonic() + BURST_S
 
         async def caller(number: int) -> None:
             nonlocal count
@@ -85,9 +88,11 @@ async def burst(playground: Playground, credentials: Credentials, method: str) -
         return count / BURST_S, sum(usage(playground).cores_since(before).values()) * BURST_S / count * 1e6
 
 
-def stand_aside() -> None:
-    """This process stands for other hosts: it gets only the processor time that is left. (Linux shares that by sessions
-    first.)"""
+def lower_priority() -> None:
+    """Give this process only idle CPU time, because it simulates clients on other hosts.
+
+    Linux divides CPU time between sessions first (autogroup), so the process also needs its own session.
+    """
     os.setsid()
     with suppress(OSError):
         Path("/proc/self/autogroup").write_text("19")
@@ -96,7 +101,7 @@ def stand_aside() -> None:
 
 
 def compute(seconds: float) -> None:
-    """Takes the processor as the storm's clients do, and connects to nobody."""
+    """Burn CPU like the storm's clients, without connecting to any node."""
     until = time.monotonic() + seconds
     while time.monotonic() < until:
         pass
@@ -105,36 +110,36 @@ def compute(seconds: float) -> None:
 def storm(
     address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]
 ) -> tuple[int, float]:
-    """So many clients begin at once, and make a call; how many were served, after how many seconds. Then they leave."""
+    """Connect `clients` clients at once, each making one call. Return how many succeeded and the seconds."""
 
     async def connect_all() -> tuple[int, float]:
         channels = [async_channel("kvwire", address, options, credentials) for _ in range(clients)]
         began = time.monotonic()
         calls = (
-            one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S)
-            for one in channels
+            channel.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S)
+            for channel in channels
         )
-        served = sum(isinstance(one, bytes) for one in await asyncio.gather(*calls, return_exceptions=True))
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        served = sum(isinstance(result, bytes) for result in results)
         seconds = time.monotonic() - began
-        await asyncio.gather(*(one.close() for one in channels))
+        await asyncio.gather(*(channel.close() for channel in channels))
         return served, seconds
 
     return uvloop.run(connect_all())
 
 
 async def measure(plain: Playground, secure: Playground, user: Credentials, rounds: int) -> dict[str, bool]:
-    """Prints the figures; which bounds hold."""
+    """Print the results, and return whether each bound holds."""
     claims = {}
     for method in ("Put", "Get"):
         pairs = [
             (await burst(plain, PLAIN, method), await burst(secure, user, method)) for _ in range(rounds)
         ]
-        for name, side in zip(("plain", "TLS"), zip(*pairs, strict=True), strict=True):
-            print(
-                f"strong {method}, {name}: {median(one[0] for one in side):,.0f}/s, {median(one[1] for one in side):.0f} µs"
-            )
+        for name, side in zip(("plaintext", "TLS"), zip(*pairs, strict=True), strict=True):
+            rates, cpu_us = zip(*side, strict=True)
+            print(f"strong {method}, {name}: {median(rates):,.0f}/s, {median(cpu_us):.0f} µs")
         ratios = [ours[0] / theirs[0] for theirs, ours in pairs]
-        print(summary("  TLS / plain", ratios, ""), flush=True)
+        print(summary("  TLS / plaintext", ratios, ""), flush=True)
         claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = (
             median(ratios) >= 0.85
         )
@@ -143,34 +148,38 @@ async def measure(plain: Playground, secure: Playground, user: Credentials, roun
 
 
 async def storms(secure: Playground, user: Credentials) -> dict[str, bool]:
-    """The clients take a core of this machine, which callers feel whatever the node does: so that is what quiet means here."""
+    """Measure put latency during handshake storms.
+
+    The storm's clients use a core of this machine, so the baseline runs a process that burns as much CPU.
+    """
     claims = {}
     async with kvclient.connect(secure.uri, credentials=user) as kv:
-        with ProcessPoolExecutor(1, get_context("spawn"), stand_aside) as pool:
-            aside = partial(asyncio.get_running_loop().run_in_executor, pool)
-            await aside(storm, secure.endpoints[0], user, 1, ())
+        with ProcessPoolExecutor(1, get_context("spawn"), lower_priority) as pool:
+            in_background = partial(asyncio.get_running_loop().run_in_executor, pool)
+            await in_background(storm, secure.endpoints[0], user, 1, ())
             for name, options in (("gRPC's", ()), ("the SDK's", OPTIONS)):
                 await asyncio.sleep(SETTLED_S)
                 alone = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(15)), RATE)
-                print(f"with nothing beside them, the puts' p99 is {p99_ms(alone):.1f} ms")
-                quiet = await steady_puts(kv, aside(compute, 20), RATE)
-                stormy = await steady_puts(
-                    kv, raging := aside(storm, secure.endpoints[0], user, STORM, options), RATE
+                print(f"without other load, the p99 of puts is {p99_ms(alone):.1f} ms")
+                quiet = await steady_puts(kv, in_background(compute, 20), RATE)
+                during_storm = await steady_puts(
+                    kv, storm_result := in_background(storm, secure.endpoints[0], user, STORM, options), RATE
                 )
                 await asyncio.sleep(SETTLED_S)
-                quiet += await steady_puts(
-                    kv, aside(compute, 20), RATE
-                )  # Before and after: the machine's speed drifts.
-                served, seconds = raging.result()
+                # Measure the baseline before and after, because the machine's speed drifts.
+                quiet += await steady_puts(kv, in_background(compute, 20), RATE)
+                served, seconds = storm_result.result()
                 claims[
-                    f"{served:,} of {STORM:,} clients with {name} time-outs are in after {seconds:.0f} s"
+                    f"{served:,} of {STORM:,} clients with {name} timeouts connected within {seconds:.0f} s"
                 ] = served == STORM
-                claims |= tail_within(f"in the storm with {name}", stormy[: int(seconds * RATE)], 2, quiet)
+                claims |= tail_within(
+                    f"during the storm with {name} timeouts", during_storm[: int(seconds * RATE)], 2, quiet
+                )
     return claims
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -179,20 +188,20 @@ def main() -> int:
     end_cleanly()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     print(machine())
-    with tempfile.TemporaryDirectory() as place, cluster() as plain:
-        authority = CertificateAuthority.create(Path(place, "certificates"))
+    with tempfile.TemporaryDirectory() as directory, cluster() as plain:
+        ca = CertificateAuthority.create(Path(directory, "certificates"))
         secure = Playground.create(
-            Path(place, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"}
+            Path(directory, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"}
         )
         for node in secure.nodes:
-            node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
-        os.environ["KVCLIENT_CREDENTIALS"] = str(authority.directory / "admin")
+            node.config_path.with_name("tls").symlink_to(ca.issue("node", node.name))
+        os.environ["KVCLIENT_CREDENTIALS"] = str(ca.directory / "admin")
         with secure:
             kvctl(secure, "role", "set", "bench", "--write", "bench/")
             kvctl(secure, "user", "set", "bench", "bench")
             time.sleep(SETTLED_S)
             return verdict(
-                uvloop.run(measure(plain, secure, Credentials.read(authority.issue("user", "bench")), rounds))
+                uvloop.run(measure(plain, secure, Credentials.read(ca.issue("user", "bench")), rounds))
             )
 
 

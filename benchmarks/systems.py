@@ -1,7 +1,7 @@
-"""The two systems that `bench.py` sets side by side: three nodes of kvnode, and three of etcd where that is installed.
+"""Local kvnode and etcd clusters behind a common interface, for the benchmarks that compare them.
 
-Both speak gRPC, so one loader asks both, without an SDK: field 1 of a request is the key, field 2 the value. Each key goes to
-the node that leads it.
+Both use gRPC with the key in field 1 and the value in field 2, so one load generator can drive both without
+an SDK. Each request goes to the leader for its key.
 """
 
 from __future__ import annotations
@@ -30,52 +30,51 @@ GET_STRONG = "strong get"
 PUT_EVENTUAL = "eventual put"
 GET_EVENTUAL = "eventual get"
 SETTLED_S = 8.0
-"""After a start until each shard is led by the node that shall lead it."""
+"""The time after a start until every shard is led by its preferred node."""
 
 
 class System(ABC):
-    """Three nodes on loopback."""
+    """A cluster under test on the loopback interface."""
 
     name = ""
     paths: ClassVar[Mapping[str, str]] = {}
-    """Operation -> gRPC method."""
+    """The gRPC method of each operation."""
     tails: ClassVar[Mapping[str, str]] = {}
-    """Operation -> the rest of each request, in hex."""
+    """The hex-encoded bytes to append to the requests of each operation."""
 
     @abstractmethod
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
-        """Where each key is led."""
+        """Return the address of the leader for each key."""
 
     @abstractmethod
     def kill(self, address: str) -> None:
-        """The node there is gone, without a word."""
+        """Kill the node at `address` with SIGKILL."""
 
     @abstractmethod
     def restart(self) -> None:
-        """Whoever was killed comes back."""
+        """Restart the node that was killed."""
 
     @abstractmethod
     def close(self) -> None:
-        """Everything is gone."""
+        """Stop all nodes and delete their data."""
 
     @property
     @abstractmethod
     def addresses(self) -> list[str]:
-        """Of all nodes."""
+        """The addresses of all nodes."""
 
     def load(
         self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str
     ) -> dict[str, Any]:
-        """What the loader says of one burst; `connections` over all nodes."""
-        where = self.leaders(KEYS if connections > 1 else KEYS[:1])
-        nodes = sorted(set(where.values()))
+        """Run grpcload once and return its report. `connections` is the total over all nodes."""
+        leaders = self.leaders(KEYS if connections > 1 else KEYS[:1])
+        nodes = sorted(set(leaders.values()))
         with tempfile.NamedTemporaryFile("w", suffix=".keys") as keys:
-            keys.write("".join(f"{nodes.index(node)} {key.decode()}\n" for key, node in where.items()))
+            keys.write("".join(f"{nodes.index(node)} {key.decode()}\n" for key, node in leaders.items()))
             keys.flush()
-            each = max(1, connections // len(nodes))
-            in_flight = (
-                connections * in_flight // (each * len(nodes))
-            )  # As many callers, however many nodes lead.
+            connections_per_node = max(1, connections // len(nodes))
+            # Keep the total number of callers independent of the number of leaders.
+            in_flight = connections * in_flight // (connections_per_node * len(nodes))
             size = value if operation in (PUT_STRONG, PUT_EVENTUAL) else -1
             command = [
                 build_grpcload(),
@@ -86,7 +85,7 @@ class System(ABC):
                 "-k",
                 keys.name,
                 "-c",
-                each,
+                connections_per_node,
             ]
             command += [
                 "-m",
@@ -101,15 +100,15 @@ class System(ABC):
                 self.tails.get(operation, ""),
                 *more,
             ]
-            said = subprocess.run(
+            completed = subprocess.run(
                 list(map(str, command)), stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 60
             )
-        found: dict[str, Any] = json.loads(said.stdout)
+        found: dict[str, Any] = json.loads(completed.stdout)
         return found
 
 
 class Kvnode(System):
-    """The checkout's own nodes; compiled, if `make compiled` was run."""
+    """A kvnode cluster that runs this checkout's code, which is compiled if `make compiled` was run."""
 
     name = "kvnode"
     paths: ClassVar[Mapping[str, str]] = {
@@ -136,18 +135,16 @@ class Kvnode(System):
 
     @property
     def addresses(self) -> list[str]:
-        """See `System`."""
         return [node.address for node in self.playground.nodes]
 
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
-        """See `System`."""
         alive = next(node for node in self.playground.nodes if node.name != self._killed)
         with grpc.insecure_channel(alive.address) as channel:
             stub = cluster_pb2_grpc.ClusterStub(channel)
             return {key: stub.Locate(cluster_pb2.LocateRequest(key=key), timeout=5).leader for key in keys}
 
     def terms(self) -> int:
-        """Of all shards together: it grows with each election."""
+        """Return the sum of the Raft terms of all shards, which grows with every election."""
         with grpc.insecure_channel(self.addresses[0]) as channel:
             topology = cluster_pb2_grpc.ClusterStub(channel).Topology(
                 cluster_pb2.TopologyRequest(), timeout=5
@@ -155,25 +152,22 @@ class Kvnode(System):
         return sum(shard.term for shard in topology.shards)
 
     def kill(self, address: str) -> None:
-        """See `System`."""
         self._killed = next(node.name for node in self.playground.nodes if node.address == address)
         self.playground.kill(self._killed)
 
     def restart(self) -> None:
-        """See `System`."""
         self.playground.start(self._killed)
         self.playground.wait_caught_up(self._killed)
         self.playground.wait_serving()
         self._killed = ""
 
     def close(self) -> None:
-        """See `System`."""
         self.playground.down()
         shutil.rmtree(self._directory)
 
 
 class Etcd(System):
-    """etcd with its own defaults; needs the program."""
+    """A three-node etcd cluster with default settings."""
 
     name = "etcd"
     paths: ClassVar[Mapping[str, str]] = {
@@ -182,7 +176,7 @@ class Etcd(System):
         GET_EVENTUAL: "/etcdserverpb.KV/Range",
     }
     tails: ClassVar[Mapping[str, str]] = {GET_EVENTUAL: "3801"}
-    """A serializable range: from the node that is asked."""
+    """The eventual get is a serializable range, which a node serves from its local state."""
 
     def __init__(self, program: str) -> None:
         self._program = program
@@ -223,7 +217,6 @@ class Etcd(System):
 
     @property
     def addresses(self) -> list[str]:
-        """See `System`."""
         return [self._address(number) for number in range(3)]
 
     def _leader(self) -> str:
@@ -236,30 +229,26 @@ class Etcd(System):
                         )
                 except grpc.RpcError:
                     continue
-                if status.get(4) and status.get(4) == fields_of(status[1]).get(
-                    2
-                ):  # StatusResponse.leader, header.member_id
+                # Compare StatusResponse.leader with header.member_id.
+                if status.get(4) and status.get(4) == fields_of(status[1]).get(2):
                     return address
             time.sleep(0.1)
         raise SystemExit("etcd has no leader after 20 s")
 
     def leaders(self, keys: Iterable[bytes]) -> dict[bytes, str]:
-        """See `System`: one node leads them all."""
+        """Return the same address for every key, because etcd has a single leader."""
         return dict.fromkeys(keys, self._leader())
 
     def kill(self, address: str) -> None:
-        """See `System`."""
         self._killed = self.addresses.index(address)
         self._processes[self._killed].send_signal(signal.SIGKILL)
         self._processes[self._killed].wait()
 
     def restart(self) -> None:
-        """See `System`."""
         self._processes[self._killed] = self._start(self._killed)
         time.sleep(2)
 
     def close(self) -> None:
-        """See `System`."""
         for process in self._processes:
             process.terminate()
         for process in self._processes:
@@ -268,18 +257,19 @@ class Etcd(System):
 
 
 def etcd_program() -> str | None:
-    """Where etcd is: what ETCD says, or on PATH."""
+    """Return the path of etcd from the ETCD variable or from PATH, or None if it is not installed."""
     return shutil.which(os.environ.get("ETCD") or "etcd")
 
 
 def fields_of(raw: bytes) -> dict[int, Any]:
-    """The last value of each field of a protobuf message: whole numbers, and bytes."""
+    """Decode the varint and length-delimited fields of a protobuf message, keeping the last value of each."""
     found: dict[int, Any] = {}
     at = 0
 
     def number() -> int:
         nonlocal at
-        value = shift = 0
+        value = 0
+        shift = 0
         while True:
             byte = raw[at]
             at = at + 1

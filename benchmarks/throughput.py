@@ -1,9 +1,10 @@
-"""Operations a second and their latencies: a closed loop of callers through the asynchronous SDK.
+"""Measure the throughput and latency of closed-loop callers that use the async SDK.
 
+Each kind of operation is measured separately. The client shares the machine with the three nodes, so the
+results are better for comparing changes than for predicting performance on separate machines.
+
+Example:
     python benchmarks/throughput.py [--callers 64] [--seconds 8] [--value 100] [--processes 1]
-
-Each caller does one operation after the other, without pauses; each kind of operation is measured by itself. The client shares
-the machine with the three nodes, so the figures say more about changes than about what separate machines would do.
 """
 
 from __future__ import annotations
@@ -78,15 +79,15 @@ def _process(arguments: tuple[str, str, int, float, int]) -> tuple[str, int, int
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--callers", type=int, default=64, help="of each process")
+    parser.add_argument("--callers", type=int, default=64, help="callers per process")
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=8.0)
-    parser.add_argument("--value", type=int, default=100, help="bytes")
-    parser.add_argument("--only", default="", help="a kind of operation, as 'put strong'")
+    parser.add_argument("--value", type=int, default=100, help="value size in bytes")
+    parser.add_argument("--only", default="", help="measure only this operation, such as 'put strong'")
     options = parser.parse_args()
     with cluster() as playground, get_context("spawn").Pool(options.processes) as pool:
         print(

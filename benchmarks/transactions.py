@@ -1,11 +1,12 @@
-"""Transactions a second and their latencies: over 1, 2 and 4 shards, contended and not, read-only too; beside single puts.
+"""Measure the throughput and latency of transactions over 1, 2 and 4 shards, compared with single puts.
 
+Closed-loop callers use the async SDK, and each transaction writes or reads one key in each of its shards.
+Without contention, each caller cycles through its own keys, so that it never meets its previous transaction's
+locks. With contention, all callers share four keys per shard, so almost every transaction waits for a lock.
+`--alone` uses a single caller, which shows the latency of a transaction relative to a put.
+
+Example:
     python benchmarks/transactions.py [--callers 32] [--seconds 4] [--alone]
-
-A closed loop of callers through the asynchronous SDK; each transaction writes one key in each of its shards, or reads it. Not
-contended: each caller has keys of its own, and does not come back to one while its last transaction may still resolve there.
-Contended: all callers share 4 keys a shard, so almost every transaction meets another one's lock. `--alone` has one caller
-only: what a transaction costs where nobody is in its way, in rounds of a put.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from kvctl.formats.hdr import Histogram
 
 SHARDS = 8
 OWN_KEYS = 16
-"""Of each caller in each shard, in turn."""
+"""The number of keys per shard that each caller cycles through."""
 HOT_KEYS = 4
 WARM_UP_S = 0.5
 
@@ -34,7 +35,7 @@ Operation = Callable[[kvclient.AsyncClient, random.Random, int], Awaitable[objec
 
 
 def _keys(name: str, count: int) -> list[str]:
-    """A key in each of the first `count` shards."""
+    """Return one key in each of the first `count` shards."""
     found: dict[int, str] = {}
     number = 0
     while len(found) < count:
@@ -48,11 +49,11 @@ def _keys(name: str, count: int) -> list[str]:
 def _operations(callers: int) -> Mapping[str, Operation]:
     own = {
         shards: [
-            [_keys(f"own/{caller}/{turn}", shards) for turn in range(OWN_KEYS)] for caller in range(callers)
+            [_keys(f"own/{caller}/{index}", shards) for index in range(OWN_KEYS)] for caller in range(callers)
         ]
         for shards in (1, 2, 4)
     }
-    turns = {shards: [itertools.cycle(keys) for keys in own[shards]] for shards in own}
+    key_cycles = {shards: [itertools.cycle(keys) for keys in own[shards]] for shards in own}
     hot = {shards: [_keys(f"hot/{number}", shards) for number in range(HOT_KEYS)] for shards in (1, 2, 4)}
 
     def write(keys: Callable[[random.Random, int], list[str]]) -> Operation:
@@ -68,13 +69,13 @@ def _operations(callers: int) -> Mapping[str, Operation]:
         return run
 
     def own_of(shards: int) -> Callable[[random.Random, int], list[str]]:
-        return lambda rng, caller: next(turns[shards][caller])
+        return lambda rng, caller: next(key_cycles[shards][caller])
 
     def hot_of(shards: int) -> Callable[[random.Random, int], list[str]]:
         return lambda rng, caller: [rng.choice(hot[shards])[at] for at in range(shards)]
 
     operations: dict[str, Operation] = {
-        "put": lambda client, rng, caller: client.put(next(turns[1][caller])[0], "x" * 100)
+        "put": lambda client, rng, caller: client.put(next(key_cycles[1][caller])[0], "x" * 100)
     }
     for shards in (1, 2, 4):
         operations[f"write {shards} shard{'s' * (shards > 1)}"] = write(own_of(shards))
@@ -83,12 +84,14 @@ def _operations(callers: int) -> Mapping[str, Operation]:
     if callers > 1:
         for shards in (1, 2, 4):
             operations[f"write {shards} shard{'s' * (shards > 1)}, contended"] = write(hot_of(shards))
-        operations["read 4 shards, beside contended writes"] = _beside(read(hot_of(4)), write(hot_of(4)))
+        operations["read 4 shards, during contended writes"] = _with_background(
+            read(hot_of(4)), write(hot_of(4))
+        )
     return operations
 
 
-def _beside(measured: Operation, other: Operation) -> Operation:
-    """Every other caller does something else, which is not measured."""
+def _with_background(measured: Operation, other: Operation) -> Operation:
+    """Return an operation in which even callers run `measured` and odd callers run `other`, unmeasured."""
 
     async def run(client: kvclient.AsyncClient, rng: random.Random, caller: int) -> object:
         if caller % 2:
@@ -139,21 +142,21 @@ async def _run(uri: str, options: argparse.Namespace) -> None:
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--callers", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=4.0)
-    parser.add_argument("--alone", action="store_true", help="one caller")
-    parser.add_argument("--only", default="", help="operations whose names hold this")
+    parser.add_argument("--alone", action="store_true", help="use a single caller")
+    parser.add_argument("--only", default="", help="measure only operations whose name contains this text")
     options = parser.parse_args()
     with cluster(shards=SHARDS) as playground:
         callers = 1 if options.alone else options.callers
         print(f"{machine()}; {callers} caller{'s' * (callers > 1)}, values of 100 bytes")
         print(
             f"{'operation':40} "
-            + " ".join(f"{head:>8}" for head in ("a second", "p50 ms", "p95", "p99", "max"))
+            + " ".join(f"{head:>8}" for head in ("ops/s", "p50 ms", "p95", "p99", "max"))
             + "  failed"
         )
         asyncio.run(_run(playground.uri, options))

@@ -1,9 +1,11 @@
-"""What watches cost, beside etcd's where that is installed (on PATH, or ETCD=...), in turns.
+"""Measure the latency and cost of watches, compared with etcd if it is on PATH or ETCD is set.
 
+The same gRPC client drives both systems from this process, which shares the cores with the nodes. Each watch
+is opened on the leader for its key and receives its own responses. The gain from the SDK's `combine` option
+is measured separately.
+
+Example:
     python benchmarks/watch.py [--only latency one-key many-keys unread writers]
-
-Both are asked by the same plain gRPC client, in this process, which shares the cores with the nodes. Each watch is at the node
-that leads its key, and gets a response of its own: what the SDK gains by `combine` is measured apart.
 """
 
 from __future__ import annotations
@@ -30,18 +32,18 @@ ROUNDS = 3
 
 
 def field(number: int, data: bytes) -> bytes:
-    """Of a protobuf message; below 128 bytes."""
+    """Encode a length-delimited protobuf field of less than 128 bytes."""
     return bytes([number << 3 | 2, len(data)]) + data
 
 
-class Audience:
-    """Watches of some keys, and who waits for their responses."""
+class Watchers:
+    """A set of watches, with a counter of the responses that are still expected."""
 
     def __init__(self, system: System, leaders: dict[bytes, str]) -> None:
         self._system = system
         self._leaders = leaders
         self.channels: list[Any] = []
-        self._calls: list[Any] = []  # (One that nobody holds ends.)
+        self._calls: list[Any] = []  # A call is cancelled when its last reference is dropped.
         self._puts = {
             node: self._channel(node).unary_unary(system.paths[PUT_STRONG]) for node in system.addresses
         }
@@ -53,7 +55,7 @@ class Audience:
         return self.channels[-1]
 
     async def watch(self, node: str, keys: Sequence[bytes], combine: bool) -> None:
-        """On a connection of their own; until they have begun."""
+        """Watch `keys` on a new connection to `node`, and wait until all watches are established."""
         is_etcd = isinstance(self._system, Etcd)
         call = self._channel(node).stream_stream(
             "/etcdserverpb.Watch/Watch" if is_etcd else "/kvapi.v1.KV/Watch"
@@ -80,7 +82,7 @@ class Audience:
             self._complete.set()
 
     async def delays_ms(self, keys: Sequence[bytes], watchers: int) -> list[float]:
-        """For each key, from sending a put until all its watchers have the event."""
+        """Put each key, and return the milliseconds until all of its watchers have received the event."""
         delays = []
         for key in keys:
             self._expect(watchers)
@@ -95,70 +97,72 @@ class Audience:
 @asynccontextmanager
 async def watching(
     system: System, keys: Sequence[bytes], *, combine: bool = False, at_follower: bool = False
-) -> AsyncIterator[Audience]:
-    """A watch for each of `keys`."""
+) -> AsyncIterator[Watchers]:
+    """Open one watch for each of `keys` for the duration of the block."""
     leaders = system.leaders(set(keys))
-    audience = Audience(system, leaders)
+    watch_set = Watchers(system, leaders)
     try:
         for at, leader in enumerate(system.addresses):
             led = [key for key in keys if leaders[key] == leader]
             for first in range(0, len(led), WATCHES_PER_STREAM):
-                await audience.watch(
+                await watch_set.watch(
                     system.addresses[at - at_follower], led[first : first + WATCHES_PER_STREAM], combine
                 )
-        yield audience
+        yield watch_set
     finally:
-        await asyncio.gather(*(channel.close() for channel in audience.channels))
+        await asyncio.gather(*(channel.close() for channel in watch_set.channels))
 
 
 async def compare(
-    title: str, systems: list[System], watched: list[bytes], written: list[bytes], **how: bool
+    title: str, systems: list[System], watched: list[bytes], written: list[bytes], **options: bool
 ) -> None:
-    """Prints the delays from put to last event."""
+    """Print the delay from a put to its last event for each system."""
     found: dict[str, list[float]] = {system.name: [] for system in systems}
     for system in systems * ROUNDS:
-        async with watching(system, watched, **how) as audience:
-            found[system.name] += await audience.delays_ms(written, watched.count(written[0]))
-    cuts = {name: statistics.quantiles(delays, n=100, method="inclusive") for name, delays in found.items()}
+        async with watching(system, watched, **options) as watch_set:
+            found[system.name] += await watch_set.delays_ms(written, watched.count(written[0]))
+    percentiles = {
+        name: statistics.quantiles(delays, n=100, method="inclusive") for name, delays in found.items()
+    }
     print(
         f"{title:46}",
-        *(f"{name} p50 {cut[49]:7.2f} p99 {cut[98]:7.2f} ms  " for name, cut in cuts.items()),
+        *(f"{name} p50 {values[49]:7.2f} p99 {values[98]:7.2f} ms  " for name, values in percentiles.items()),
         flush=True,
     )
 
 
 async def latency(systems: list[System]) -> None:
-    """One watcher."""
+    """Measure the delay from a put to the event with a single watcher."""
     await compare("put to event, at the leader", systems, KEYS[:1], KEYS[:1] * 700)
     await compare("put to event, at a follower", systems, KEYS[:1], KEYS[:1] * 700, at_follower=True)
 
 
 async def one_key(systems: list[System]) -> None:
-    """All are woken."""
-    await compare("10,000 watchers of one key, the last", systems, KEYS[:1] * 10_000, KEYS[:1] * 10)
+    """Measure the fan-out of one put to 10,000 watchers."""
+    await compare("10,000 watchers of one key, last event", systems, KEYS[:1] * 10_000, KEYS[:1] * 10)
     await compare("  combined, as by the SDK", systems[:1], KEYS[:1] * 10_000, KEYS[:1] * 10, combine=True)
 
 
 async def many_keys(systems: list[System]) -> None:
-    """One is woken."""
+    """Measure the delay to one watcher while 10,000 keys are watched."""
     keys = [b"many/%d" % number for number in range(10_000)]
-    await compare("10,000 watchers of as many keys", systems, keys, keys[:700])
+    await compare("10,000 watchers of distinct keys", systems, keys, keys[:700])
 
 
 async def rate(system: System, seconds: float) -> float:
-    """Strong puts a second, of 32 callers."""
+    """Return the strong puts per second of 32 callers."""
     return float((await asyncio.to_thread(system.load, PUT_STRONG, 32, 1, seconds, 64))["per_second"])
 
 
 async def writers(systems: list[System]) -> None:
-    """What watchers take from those who write."""
+    """Measure how much watchers reduce write throughput."""
     cases = {
         "1,000 watchers of other keys": [key + b"/other" for key in KEYS],
-        "1,000 watchers, a tenth of the puts is told": [
+        "1,000 watchers, 10 % of the puts are watched": [
             *KEYS[:100],
             *(key + b"/other" for key in KEYS[100:]),
         ],
-        "1,000 watchers, every put is told": KEYS,
+        "1,000 watchers, every put is watched": KEYS,
     }
     for title, keys in cases.items():
         shares: dict[str, list[float]] = {system.name: [] for system in systems}
@@ -168,13 +172,13 @@ async def writers(systems: list[System]) -> None:
                 shares[system.name].append(await rate(system, 2) / alone)
         print(
             f"{title:46}",
-            *(f"{name} x{statistics.median(one):.2f} of its puts  " for name, one in shares.items()),
+            *(f"{name} x{statistics.median(ratios):.2f} throughput  " for name, ratios in shares.items()),
             flush=True,
         )
 
 
 async def unread(systems: list[Any]) -> None:
-    """A hundred consumers of everything at one node, who never read."""
+    """Measure a node's memory while 100 clients watch all keys and never read their streams."""
     nodes = systems[0].playground.nodes
     channels = [async_channel("kvwire", nodes[0].address) for _ in range(100)]
     calls = [channel.stream_stream("/kvapi.v1.KV/Watch")() for channel in channels]
@@ -184,19 +188,20 @@ async def unread(systems: list[Any]) -> None:
         await rate(systems[0], 10)
         sizes = [await asyncio.to_thread(resident_mib, node.pid) for node in nodes[:2]]
         print(
-            f"100 consumers never read, after {10 * step} s of puts: their node {sizes[0]} MiB, another {sizes[1]} MiB",
+            f"100 stalled watchers after {10 * step} s of puts: "
+            f"their node uses {sizes[0]} MiB, another node {sizes[1]} MiB",
             flush=True,
         )
     await asyncio.gather(*(channel.close() for channel in channels))
 
 
 def resident_mib(pid: int) -> int:
-    """Without mapped files."""
+    """Return the resident memory of a process in MiB, excluding mapped files."""
     return int(Path(f"/proc/{pid}/status").read_text().split("RssAnon:")[1].split()[0]) // 1024
 
 
 def main() -> None:
-    """Run it."""
+    """Run the selected measurements."""
     parts = {part.__name__.replace("_", "-"): part for part in (latency, one_key, many_keys, writers, unread)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))

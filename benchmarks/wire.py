@@ -1,12 +1,15 @@
-"""kvwire beside grpcio in one run: calls a second, latency, CPU a call, large messages, and whether memory grows.
+"""Compare kvwire with grpcio in throughput, latency, CPU time per call, large messages and memory growth.
 
+Every server and client is a separate process on uvloop. Servers are driven by the C load generators in
+`loaders.py`, and each client calls both servers. Rounds are interleaved in alternating order. Trust the
+ratios of the medians, because everything shares one machine. CPU time is user plus system time.
+
+A full run takes five minutes. `--quick` takes one minute and gives rough ratios. `--million` also measures
+memory growth over a million calls with distinct headers. The exit code is 1 if a measurement fails or a bound
+is missed.
+
+Example:
     python benchmarks/wire.py [--quick] [--million] [--only server,tls] [--json FILE] [--subject kvwire]
-
-Every server and client is a process of its own, on uvloop. Rounds are interleaved, and whose turn is first alternates; figures
-are medians, and what counts is their ratio, since all share one machine. Servers are loaded by programs in C (`loaders.py`);
-clients call both servers. CPU is a process's user and system time. Five minutes; `--quick` takes one, and its ratios are rough.
-`--million` adds a million calls with headers that differ, and how resident memory has grown after them. The exit code says
-whether all bounds that were measured hold, and nothing failed.
 """
 
 from __future__ import annotations
@@ -38,18 +41,18 @@ from wire_peer import SERVICE, WATCHERS, resident_mib
 PEER = Path(__file__).with_name("wire_peer.py")
 SIDES = (REFERENCE, SUBJECT)
 LEVELS = (("1", 1, 1), ("32", 4, 8), ("1,024", 8, 128))
-"""In flight; connections; in flight on each."""
+"""For each load level: its label, the number of connections, and the calls in flight on each."""
 AT_ONCE = {"64 KB": 8, "1 MB": 4}
 WIDTH = 128
 BUSY = 1.0
-"""Load average before anything was started."""
+"""The initial load average above which the benchmark warns that the machine is busy."""
 SCENARIOS = ("server", "commit", "tls", "watch", "client", "echo")
 WARM_UP_CALLS = 100_000
 MANY_CALLS = 1_000_000
 
 
 class Peer:
-    """A process of wire_peer.py."""
+    """A subprocess that runs wire_peer.py."""
 
     def __init__(self, role: str, **settings: Any) -> None:
         self._log = tempfile.TemporaryFile("w+")  # noqa: SIM115
@@ -63,7 +66,7 @@ class Peer:
         self.pid = self._process.pid
 
     def listen(self, limit_s: float = 60.0) -> dict[str, Any]:
-        """The next thing that the process says. Raises `Failed` when it says nothing more, or not in time, which is its end."""
+        """Return the next report of the process. Raise `Failed` if it exits or is killed after `limit_s`."""
         assert self._process.stdout is not None
         timer = threading.Timer(limit_s, self._process.kill)
         timer.start()
@@ -72,16 +75,16 @@ class Peer:
         if not line:
             ended = self._process.wait()
             self._log.seek(0)
-            raise Failed(f"{self._log.read()}a process has ended with {ended}")
-        said: dict[str, Any] = json.loads(line)
-        return said
+            raise Failed(f"{self._log.read()}the process exited with code {ended}")
+        report: dict[str, Any] = json.loads(line)
+        return report
 
     def cpu_s(self) -> float:
-        """User and system time of all its threads so far (the clock that clock_getcpuclockid(3) names)."""
+        """Return the CPU time of all threads of the process, from the clock of clock_getcpuclockid(3)."""
         return time.clock_gettime(~self.pid << 3 | 2)
 
     def close(self) -> None:
-        """End it, by force if it does not end by itself."""
+        """Close the standard input of the process, and kill it if it does not exit within 5 s."""
         try:
             self._process.communicate(timeout=5)
         except subprocess.TimeoutExpired:
@@ -91,7 +94,7 @@ class Peer:
 
 
 class Server(Peer):
-    """A server process, with TLS on a port of its own."""
+    """A server process with one plaintext port and one TLS port."""
 
     def __init__(self, transport: str, directory: Path) -> None:
         super().__init__("serve", transport=transport, tls=str(directory))
@@ -100,10 +103,10 @@ class Server(Peer):
         self.tls_target = f"127.0.0.1:{ports['tls_port']}"
 
 
-def client_says(
+def run_client(
     transport: str, target: str, phases: list[dict[str, Any]], ca: Path | None = None
 ) -> Iterator[dict[str, Any]]:
-    """A client process: what it found in each phase, as soon as it says so. A call may take a millisecond."""
+    """Run a client process and yield its report for each phase. The timeout allows 1 ms per call."""
     client = Peer("call", transport=transport, target=target, phases=phases, ca=str(ca) if ca else None)
     try:
         for phase in phases:
@@ -113,7 +116,7 @@ def client_says(
 
 
 class Bench:
-    """Both servers, and the figures so far."""
+    """Runs the scenarios against both servers and collects the results."""
 
     def __init__(self, transports: Mapping[str, str], seconds: float, directory: Path) -> None:
         self.transports = transports
@@ -122,9 +125,9 @@ class Bench:
             lambda: {side: [] for side in SIDES}
         )
         self.ca = directory / "ca.pem"
-        authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
-        certificate = authority.issue_cert("127.0.0.1", "localhost", key_type=trustme.KeyType.ECDSA)
-        authority.cert_pem.write_to_path(self.ca)
+        issuer = trustme.CA(key_type=trustme.KeyType.ECDSA)
+        certificate = issuer.issue_cert("127.0.0.1", "localhost", key_type=trustme.KeyType.ECDSA)
+        issuer.cert_pem.write_to_path(self.ca)
         certificate.private_key_pem.write_to_path(directory / "key.pem")
         for blob in certificate.cert_chain_pems:
             blob.write_to_path(directory / "cert.pem", append=True)
@@ -134,16 +137,16 @@ class Bench:
             self.servers[side] = Server(transports[side], directory)
 
     def close(self) -> None:
-        """End the servers."""
+        """Stop the servers."""
         for server in self.servers.values():
             server.close()
 
     def add(self, figure: str, side: str, value: float) -> None:
-        """One round's value."""
+        """Record the result of one round."""
         self.figures[figure][side].append(value)
 
     def server(self, method: str, name: str) -> None:
-        """Unary calls at every level."""
+        """Measure a unary method at every load level."""
         for level, connections, in_flight in LEVELS:
             for side in self.order:
                 server = self.servers[side]
@@ -156,10 +159,10 @@ class Bench:
                 self.add(f"{scenario}/CPU µs", side, used_us / found["total"])
 
     def tls(self) -> None:
-        """Unary calls over TLS, with a call by a client of gRPC first, since h2load does not look at a call's status."""
+        """Measure unary calls over TLS. A gRPC client calls first, because h2load ignores the gRPC status."""
         for side in self.order:
             server = self.servers[side]
-            list(client_says("grpcio", server.tls_target, [{"method": "Get", "calls": 1}], self.ca))
+            list(run_client("grpcio", server.tls_target, [{"method": "Get", "calls": 1}], self.ca))
             before = server.cpu_s()
             answered = h2load(
                 f"https://{server.tls_target}/{SERVICE}/Get",
@@ -173,7 +176,7 @@ class Bench:
             )
 
     def watch(self) -> None:
-        """A server's CPU for a message on one of many streams."""
+        """Measure the server's CPU time per message with many open streams."""
         for side in self.order:
             server = self.servers[side]
             h2load(
@@ -185,21 +188,21 @@ class Bench:
             self.add(f"server, {WATCHERS} watches/CPU µs", side, server.listen()["watch_cpu_us"])
 
     def client(self) -> None:
-        """CPU a call and latency alone, of both clients against each server."""
+        """Measure each client against each server, with 64 concurrent calls and with one."""
         phases = [
             {"method": "Get", "at_once": 64, "seconds": self.seconds, "warm_up_s": 0.3},
             {"method": "Get", "at_once": 1, "seconds": self.seconds, "warm_up_s": 0.1},
         ]
-        for server, whose in ((SUBJECT, "its server"), (REFERENCE, "grpcio's server")):
+        for server, server_label in ((SUBJECT, "its server"), (REFERENCE, "grpcio's server")):
             for side in self.order:
-                together, alone = client_says(self.transports[side], self.servers[server].target, phases)
-                self.add(f"client, {whose}, 64 at once/CPU µs", side, together["cpu_us"])
-                self.add(f"client, {whose}, 64 at once/calls a second", side, together["per_second"])
-                self.add(f"client, {whose}, alone/p50 µs", side, alone["p50_us"])
-                self.add(f"client, {whose}, alone/CPU µs", side, alone["cpu_us"])
+                together, alone = run_client(self.transports[side], self.servers[server].target, phases)
+                self.add(f"client, {server_label}, 64 at once/CPU µs", side, together["cpu_us"])
+                self.add(f"client, {server_label}, 64 at once/calls a second", side, together["per_second"])
+                self.add(f"client, {server_label}, alone/p50 µs", side, alone["p50_us"])
+                self.add(f"client, {server_label}, alone/CPU µs", side, alone["cpu_us"])
 
     def echo(self) -> None:
-        """Large messages to the server and back, in every pairing."""
+        """Measure the echo of large messages for every pairing of client and server."""
         phases = [
             {
                 "method": "Echo",
@@ -215,7 +218,7 @@ class Bench:
             for client in self.order:
                 found[server, client] = []
                 before = self.servers[server].cpu_s()
-                for phase in client_says(self.transports[client], self.servers[server].target, phases):
+                for phase in run_client(self.transports[client], self.servers[server].target, phases):
                     after = self.servers[server].cpu_s()
                     cpu_us = phase["cpu_us"] + (after - before) * 1e6 / phase["total"]
                     before = after
@@ -227,20 +230,20 @@ class Bench:
                     self.add(f"echo {size}, {name}/CPU µs of both", side, cpu_us)
 
     def million(self) -> None:
-        """Resident memory of the subject's server and client before and after a million calls."""
+        """Measure the memory growth of the subject's server and client over a million calls."""
         server = self.servers[SUBJECT]
         common = {"method": "Get", "at_once": 64, "fresh": True}
-        said = client_says(
+        report = run_client(
             self.transports[SUBJECT],
             server.target,
             [{**common, "calls": WARM_UP_CALLS}, {**common, "calls": MANY_CALLS}],
         )
-        resident = [(resident_mib(server.pid), phase["resident_mib"]) for phase in said]
+        resident = [(resident_mib(server.pid), phase["resident_mib"]) for phase in report]
         self.add("million/server MiB", SUBJECT, resident[1][0] - resident[0][0])
         self.add("million/client MiB", SUBJECT, resident[1][1] - resident[0][1])
 
     def run(self, scenario: str, number: int) -> None:
-        """A round of a scenario."""
+        """Run round `number` of a scenario."""
         self.order = list(SIDES if number % 2 else reversed(SIDES))
         steps: dict[str, Callable[[], None]] = {
             "server": lambda: self.server("Get", "server"),
@@ -256,27 +259,27 @@ class Bench:
 
 @contextmanager
 def bench(transports: Mapping[str, str], seconds: float) -> Iterator[Bench]:
-    """A bench whose processes end with it."""
+    """Yield a `Bench`, and stop its servers afterwards."""
     with tempfile.TemporaryDirectory(prefix="wire-bench-") as directory:
-        made = Bench(transports, seconds, Path(directory))
+        benchmark = Bench(transports, seconds, Path(directory))
         try:
-            yield made
+            yield benchmark
         finally:
-            made.close()
+            benchmark.close()
 
 
-def figures_table(made: Bench) -> Table:
-    """Every figure: both medians, the ratio, and how far the rounds of the subject lie apart."""
+def figures_table(benchmark: Bench) -> Table:
+    """Return a table of each figure's two medians, their ratio, and the range of the subject's rounds."""
     table = Table(title="Medians of interleaved rounds")
     table.add_column("scenario", no_wrap=True)
     table.add_column("figure", no_wrap=True)
-    for head in (made.transports[REFERENCE], made.transports[SUBJECT], "ratio", "rounds of the latter"):
+    for head in (benchmark.transports[REFERENCE], benchmark.transports[SUBJECT], "ratio", "range of rounds"):
         table.add_column(head, justify="right", no_wrap=True)
-    for figure, values in made.figures.items():
+    for figure, values in benchmark.figures.items():
         scenario, measure = figure.rsplit("/", 1)
-        by = ratio(made.figures, figure)
+        by = ratio(benchmark.figures, figure)
         spread = values[SUBJECT]
-        medians = (median(made.figures, figure, side) for side in SIDES)
+        medians = (median(benchmark.figures, figure, side) for side in SIDES)
         table.add_row(
             scenario,
             measure,
@@ -288,8 +291,8 @@ def figures_table(made: Bench) -> Table:
 
 
 def verdicts_table(verdicts: list[Verdict]) -> Table:
-    """Each bound, and whether it is met."""
-    table = Table("bound", "asked", "measured", "", title="Bounds")
+    """Return a table that shows whether each bound is met."""
+    table = Table("bound", "required", "measured", "", title="Bounds")
     for claim, asked, measured, holds in verdicts:
         word = {True: "[green]met", False: "[red]missed", None: "[dim]not measured"}[holds]
         table.add_row(claim, asked, "" if measured is None else f"{measured:.2f}", word)
@@ -297,7 +300,7 @@ def verdicts_table(verdicts: list[Verdict]) -> Table:
 
 
 def machine() -> dict[str, Any]:
-    """Where the figures are from."""
+    """Return the versions, core count and load of this machine."""
     return {
         "python": platform.python_version(),
         "grpcio": version("grpcio"),
@@ -307,27 +310,25 @@ def machine() -> dict[str, Any]:
 
 
 def main() -> int:
-    """Run it."""
+    """Run the benchmark."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--quick", action="store_true", help="two short rounds")
-    parser.add_argument("--million", action="store_true", help="a million calls, too; a minute more")
-    parser.add_argument(
-        "--only", default=",".join(SCENARIOS), help="which of the default, separated by commas"
-    )
+    parser.add_argument("--quick", action="store_true", help="run only two short rounds")
+    parser.add_argument("--million", action="store_true", help="also measure memory over a million calls")
+    parser.add_argument("--only", default=",".join(SCENARIOS), help="comma-separated scenarios to run")
     parser.add_argument("--rounds", type=int)
-    parser.add_argument("--seconds", type=float, help="of each measurement")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures there, too")
+    parser.add_argument("--seconds", type=float, help="duration of each measurement")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write all results to FILE")
     parser.add_argument(
         "--subject",
         default="kvwire",
-        help="a module with kvwire's interface; grpcio shows how far to trust ratios",
+        help="module with kvwire's interface to measure; use grpcio to see the noise in the ratios",
     )
     options = parser.parse_args()
     scenarios = [name for name in options.only.split(",") if name]
     if unknown := set(scenarios) - set(SCENARIOS):
-        parser.error(f"no scenario is called {', '.join(sorted(unknown))}; there are {', '.join(SCENARIOS)}")
+        parser.error(f"unknown scenario {', '.join(sorted(unknown))}; choose from {', '.join(SCENARIOS)}")
     rounds = options.rounds or (2 if options.quick else 5)
     seconds = options.seconds or (0.5 if options.quick else 1.2)
     build_grpcload()
@@ -336,13 +337,14 @@ def main() -> int:
     console = Console()
     about = machine()
     if not console.is_terminal:
-        console = Console(width=WIDTH)  # a file has no width
+        console = Console(width=WIDTH)  # Use a fixed width when the output is redirected.
     console.print(
         ", ".join(f"{name} {value}" for name, value in about.items()), f"; {rounds} rounds of {seconds} s"
     )
     if about["load average"] > BUSY:
         console.print(
-            "Others use this machine: trust CPU, not rates. (Who has more threads gets more of a busy machine.)",
+            "This machine is busy: trust the CPU times rather than the rates, "
+            "which favour the transport with more threads.",
             style="yellow",
         )
     transports = {REFERENCE: "grpcio", SUBJECT: options.subject}
@@ -356,27 +358,27 @@ def main() -> int:
         ("million", 1)
     ] * options.million
     failures: dict[str, str] = {}
-    with bench(transports, seconds) as made, Progress(*columns, console=console) as progress:
+    with bench(transports, seconds) as benchmark, Progress(*columns, console=console) as progress:
         task = progress.add_task("", total=len(steps))
         for name, number in steps:
             progress.update(task, description=f"round {number}: {name}")
-            if name not in failures:  # What failed once is left out afterwards.
+            if name not in failures:  # Skip a scenario after its first failure.
                 try:
-                    made.run(name, number)
+                    benchmark.run(name, number)
                 except (Failed, OSError) as failure:
                     failures[name] = str(failure)
             progress.advance(task)
-    verdicts = judge(made.figures)
-    console.print(figures_table(made), verdicts_table(verdicts), sep="\n")
-    for name, why in failures.items():
-        console.print(f"{name} failed: {why}", style="red", markup=False)
+    verdicts = judge(benchmark.figures)
+    console.print(figures_table(benchmark), verdicts_table(verdicts), sep="\n")
+    for name, reason in failures.items():
+        console.print(f"{name} failed: {reason}", style="red", markup=False)
     if options.json:
         found = {
             "machine": about,
             "transports": transports,
             "rounds": rounds,
             "seconds": seconds,
-            "figures": made.figures,
+            "figures": benchmark.figures,
         }
         found["failures"] = failures
         found["bounds"] = [verdict._asdict() for verdict in verdicts]

@@ -1,10 +1,12 @@
 """Measure the latency of a well-behaved client while another connection floods the kvwire server.
 
-    python -m benchmarks.wire_attacks [--seconds 1] [--only TEXT]
+The server, the client and the attacker are processes on uvloop. The floods are those of
+`tests/wire/test_attacks_*.py`, which bound the work per event loop iteration without measuring time. Run this
+on an idle machine. The exit code is 1 if a flood raises the median or the 99th percentile to more than twice
+its baseline and by more than 12 ms.
 
-The server, the client and the attacker are processes on uvloop. The floods are those of `tests/wire/test_attacks_*.py`,
-which bound the work of each turn of the event loop without measuring time. Run this on an idle machine. The exit code is 1 if a
-flood raises the median or the 99th percentile to more than twice its quiet value and by more than 12 ms.
+Example:
+    python -m benchmarks.wire_attacks [--seconds 1] [--only TEXT]
 """
 
 from __future__ import annotations
@@ -50,14 +52,14 @@ async def serve(report: Report) -> None:
 
 
 async def attack(report: Report, port: int, name: str) -> None:
-    """Send a flood until the process is killed, and reconnect whenever the server cuts it off."""
+    """Send a flood until the process is killed, and reconnect whenever the server closes the connection."""
     report(None)
     while True:
         with contextlib.suppress(OSError, Cut):
-            async with raid(port, preface_of(name) if name in COSTLY else SETTLED) as raider:
+            async with raid(port, preface_of(name) if name in COSTLY else SETTLED) as attacker:
                 for part in FLOODS[name]():
-                    await raider.send(part)
-                await raider.end()
+                    await attacker.send(part)
+                await attacker.end()
         await asyncio.sleep(RECONNECT_S)
 
 

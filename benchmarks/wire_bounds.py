@@ -1,7 +1,7 @@
-"""What kvwire is held to beside grpcio, and whether measured figures are within it.
+"""The performance bounds that kvwire must meet relative to grpcio, and their evaluation.
 
-Pure: figures come in, ratios and verdicts go out. A figure is named `scenario/measure`; it has one value a round for each side,
-and a side's value is their median: machines are noisy, and a ratio of medians of interleaved rounds is what can be trusted.
+A figure is named `scenario/measure` and has one value per round for each side. Bounds apply to the ratio of
+the two medians, because that is robust on a noisy machine when rounds are interleaved.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ PAIRINGS = {
     "its server, grpcio's client": (SUBJECT, REFERENCE),
     "grpcio's server, its client": (REFERENCE, SUBJECT),
 }
-"""Who serves and who calls: each is held against the reference with itself."""
+"""Pairs of server and client. Each is compared with the reference server and client."""
 Figures = Mapping[str, Mapping[str, Sequence[float]]]
-"""Name of a figure -> side -> one value a round."""
+"""The value of each round, by figure name and side."""
 
 
 class Bound(NamedTuple):
-    """How a figure of the subject relates to the reference's: at least, or at most, so many times as much."""
+    """A lower or upper bound on the ratio of the subject's figure to the reference's."""
 
     claim: str
     figure: str
@@ -32,7 +32,7 @@ class Bound(NamedTuple):
     at_most: float | None = None
 
     def holds(self, ratio: float) -> bool:
-        """Whether a measured ratio is within it."""
+        """Return True if the ratio is within the bound."""
         return (self.at_least is None or ratio >= self.at_least) and (
             self.at_most is None or ratio <= self.at_most
         )
@@ -42,7 +42,7 @@ class Bound(NamedTuple):
 
 
 class Limit(NamedTuple):
-    """How large a figure of the subject may be by itself."""
+    """An absolute upper bound on a figure of the subject."""
 
     claim: str
     figure: str
@@ -50,7 +50,7 @@ class Limit(NamedTuple):
     unit: str
 
     def holds(self, value: float) -> bool:
-        """Whether a measured value is within it."""
+        """Return True if the value is within the limit."""
         return value <= self.at_most
 
     def __str__(self) -> str:
@@ -58,7 +58,7 @@ class Limit(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """A claim, what it asks, what was measured (None: not in this run), and whether it holds."""
+    """The result of checking one bound. `measured` and `holds` are None if it was not measured."""
 
     claim: str
     asked: str
@@ -85,20 +85,20 @@ BOUNDS: tuple[Bound | Limit, ...] = (
 
 
 def median(figures: Figures, figure: str, side: str) -> float | None:
-    """The middle value of a side's rounds; None if it was not measured."""
+    """Return the median over the rounds of one side, or None if it was not measured."""
     values = figures.get(figure, {}).get(side, ())
     return statistics.median(values) if values else None
 
 
 def ratio(figures: Figures, figure: str) -> float | None:
-    """How many times the reference's figure the subject's is; None if a side was not measured, or the reference's is 0."""
+    """Return the subject's median divided by the reference's, or None if that is undefined."""
     ours = median(figures, figure, SUBJECT)
     theirs = median(figures, figure, REFERENCE)
     return None if ours is None or not theirs else ours / theirs
 
 
 def judge(figures: Figures, bounds: Sequence[Bound | Limit] = BOUNDS) -> list[Verdict]:
-    """Each bound's verdict."""
+    """Check the figures against every bound."""
     verdicts = []
     for bound in bounds:
         measured = (

@@ -1,14 +1,12 @@
-"""The processes that the transports' benchmark measures: a server of one transport, or a client of one.
+"""The server and client processes that `wire.py` measures.
 
+A transport is `grpcio` or the name of a module with kvwire's interface. Both sides run on uvloop and exchange
+raw bytes, so that only the transport is measured. A process reports its results as JSON lines, and a server
+exits when its standard input is closed.
+
+Example:
     python benchmarks/wire_peer.py serve '{"transport": "grpcio", "tls": "DIRECTORY"}'
-    python benchmarks/wire_peer.py call '{"transport": "kvwire", "target": "127.0.0.1:1", "phases": [{"method": "Get", ...}]}'
-
-A transport is `grpcio`, or the name of a module with kvwire's interface. Both sides run on uvloop. Messages are bytes without
-a serializer, so that what is measured is the transport. A process says what it found as lines of JSON; a server ends when its
-standard input does.
-
-Methods of bench.Wire: Get answers 64 bytes; Commit too, with the next group commit, which takes 1 ms; Echo answers what it was
-sent; Watch streams WATCH_MESSAGES messages, one at each tick that all watchers share.
+    python benchmarks/wire_peer.py call '{"transport": "kvwire", "target": "HOST:PORT", "phases": [...]}'
 """
 
 from __future__ import annotations
@@ -31,12 +29,13 @@ import grpc.aio
 import uvloop
 
 SERVICE = "bench.Wire"
-ANSWER = b"v" * 64
+RESPONSE = b"v" * 64
 COMMIT_S = 0.001
 TICK_S = 0.1
 WATCHERS = 500
 WATCH_MESSAGES = 20
-# grpcio's server turns calls away at random when more than a thousand wait for a handler, as they do at 1,024 in flight.
+# By default, grpcio's server rejects calls at random when more than 1,000 are pending, which happens with
+# 1,024 in flight.
 OPTIONS = (
     ("grpc.max_receive_message_length", 8 << 20),
     ("grpc.max_send_message_length", 8 << 20),
@@ -46,7 +45,7 @@ OPTIONS = (
 
 
 def transport(name: str) -> Any:
-    """What makes servers, channels and credentials."""
+    """Return a namespace with the transport's factories for servers, channels and credentials."""
     if name != "grpcio":
         return importlib.import_module(name)
     return SimpleNamespace(
@@ -58,13 +57,13 @@ def transport(name: str) -> Any:
     )
 
 
-def say(**found: Any) -> None:
-    """One line for the parent."""
+def report(**found: Any) -> None:
+    """Print one JSON line for the parent process."""
     print(json.dumps(found), flush=True)
 
 
 class Wire:
-    """The service."""
+    """The bench.Wire service."""
 
     def __init__(self) -> None:
         self._committing: list[asyncio.Future[None]] = []
@@ -73,22 +72,22 @@ class Wire:
         self._ticker: asyncio.Task[None] | None = None
 
     async def get(self, request: bytes, context: Any) -> bytes:
-        """Answer at once."""
-        return ANSWER
+        """Return 64 bytes immediately."""
+        return RESPONSE
 
     async def echo(self, request: bytes, context: Any) -> bytes:
-        """Answer what was asked."""
+        """Return the request."""
         return request
 
     async def commit(self, request: bytes, context: Any) -> bytes:
-        """Answer with the group that is gathered for 1 ms."""
+        """Return 64 bytes after a simulated group commit, which takes 1 ms."""
         loop = asyncio.get_running_loop()
         committed = loop.create_future()
         self._committing.append(committed)
         if len(self._committing) == 1:
             loop.call_later(COMMIT_S, self._release)
         await committed
-        return ANSWER
+        return RESPONSE
 
     def _release(self) -> None:
         group = self._committing
@@ -98,7 +97,7 @@ class Wire:
                 waiting.set_result(None)
 
     async def watch(self, request: bytes, context: Any) -> AsyncIterator[bytes]:
-        """A message at each tick; the ticks begin when all watchers are there."""
+        """Stream WATCH_MESSAGES messages, one per tick. The ticks start once all watchers have connected."""
         loop = asyncio.get_running_loop()
         self._watchers += 1
         if self._watchers == WATCHERS:
@@ -108,22 +107,22 @@ class Wire:
                 tick = loop.create_future()
                 self._watching.append(tick)
                 await tick
-                yield ANSWER
+                yield RESPONSE
         finally:
             self._watchers -= 1
             if not self._watchers and self._ticker is not None:
                 self._ticker.cancel()
 
     async def _tick(self) -> None:
-        """Release all watchers again and again; say what the messages between the first and the last tick cost."""
+        """Wake all watchers periodically, and report the CPU time per message before the last tick."""
         await asyncio.sleep(TICK_S)
         began = time.process_time()
         messages = 0
         ticks = 0
-        while True:  # Who is late for a tick needs one more.
+        while True:  # A watcher that missed a tick needs an extra one.
             ticks += 1
             if ticks == WATCH_MESSAGES:
-                say(watch_cpu_us=(time.process_time() - began) * 1e6 / messages)
+                report(watch_cpu_us=(time.process_time() - began) * 1e6 / messages)
             waiting = self._watching
             self._watching = []
             messages += len(waiting)
@@ -133,7 +132,7 @@ class Wire:
             await asyncio.sleep(TICK_S)
 
     def add_to(self, server: grpc.aio.Server) -> None:
-        """Registers the methods, as generated code does."""
+        """Register the methods in the same way as generated code."""
         handlers = {
             "Get": grpc.unary_unary_rpc_method_handler(self.get),
             "Echo": grpc.unary_unary_rpc_method_handler(self.echo),
@@ -145,32 +144,32 @@ class Wire:
 
 
 async def serve(transport_name: str, pairs: list[tuple[bytes, ...]]) -> None:
-    """Until standard input ends; with private keys and their certificates, on a port with TLS, too."""
-    made = transport(transport_name)
-    server = made.server(options=OPTIONS)
+    """Serve until standard input is closed. `pairs` of private key and certificate enable a TLS port."""
+    library = transport(transport_name)
+    server = library.server(options=OPTIONS)
     Wire().add_to(server)
     ports = {"port": server.add_insecure_port("127.0.0.1:0")}
     if pairs:
-        ports["tls_port"] = server.add_secure_port("127.0.0.1:0", made.ssl_server_credentials(pairs))
+        ports["tls_port"] = server.add_secure_port("127.0.0.1:0", library.ssl_server_credentials(pairs))
     await server.start()
     gc.collect()
     gc.freeze()
-    say(**ports)
+    report(**ports)
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
     await server.stop(None)
 
 
 async def call(transport_name: str, target: str, phases: list[dict[str, Any]], ca: bytes | None) -> None:
-    """Carry out one phase after the other over one channel; with the certificate of an authority, over TLS."""
-    made = transport(transport_name)
+    """Run the phases in order on one channel, which uses TLS if a CA certificate is given."""
+    library = transport(transport_name)
     if ca:
-        credentials = made.ssl_channel_credentials(root_certificates=ca)
-        channel = made.secure_channel(target, credentials, options=OPTIONS)
+        credentials = library.ssl_channel_credentials(root_certificates=ca)
+        channel = library.secure_channel(target, credentials, options=OPTIONS)
     else:
-        channel = made.insecure_channel(target, options=OPTIONS)
+        channel = library.insecure_channel(target, options=OPTIONS)
     async with channel:
         for phase in phases:
-            say(**await _phase(channel, **phase))
+            report(**await _phase(channel, **phase))
 
 
 async def _phase(
@@ -183,12 +182,13 @@ async def _phase(
     warm_up_s: float = 0.0,
     fresh: bool = False,
 ) -> dict[str, float]:
-    """Calls in a closed loop of callers, for a time or a number of calls; `fresh`: each has a traceparent of its own."""
+    """Run a closed loop for `seconds` or for `calls` calls. With `fresh`, each call has a new traceparent."""
     stub = channel.unary_unary(f"/{SERVICE}/{method}")
     body = b"k" * size
     left = calls if calls is not None else sys.maxsize
-    took: list[float] = []
-    done = total = 0
+    latencies: list[float] = []
+    done = 0
+    total = 0
 
     async def caller(until: float) -> None:
         nonlocal left, done, total
@@ -201,7 +201,7 @@ async def _phase(
             done += 1
             total += 1
             if calls is None:
-                took.append(time.monotonic() - sent)
+                latencies.append(time.monotonic() - sent)
 
     async def run(for_s: float) -> None:
         until = time.monotonic() + for_s
@@ -210,7 +210,7 @@ async def _phase(
     await stub(body)
     if warm_up_s:
         await run(warm_up_s)
-    took.clear()
+    latencies.clear()
     done = 0
     gc.collect()
     began = time.monotonic()
@@ -224,20 +224,20 @@ async def _phase(
         "total": total + 1,
         "per_second": done / elapsed,
         "cpu_us": cpu * 1e6 / done,
-        "p50_us": statistics.median(took) * 1e6 if took else 0.0,
+        "p50_us": statistics.median(latencies) * 1e6 if latencies else 0.0,
         "mb_per_second": done * size / elapsed / 1e6,
         "resident_mib": resident_mib("self"),
     }
 
 
 def resident_mib(pid: int | str) -> float:
-    """Memory of a process, from /proc."""
+    """Return the resident memory of a process in MiB."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("VmRSS:")) / 1024
 
 
 def main() -> None:
-    """As the first argument says, with the second's settings."""
+    """Run the role in the first argument with the JSON settings in the second."""
     role = sys.argv[1]
     settings = json.loads(sys.argv[2])
     if role == "serve":
