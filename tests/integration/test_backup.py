@@ -60,7 +60,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             with pytest.raises(grpc.RpcError, match="when all copies are there"):
                 await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
             for name in ("n2", "n3"):
-                new.start(name, is_invited=True)
+                new.start(name, expect_join=True)
             await kv.delete("late")
             harness.await_agreement(new)
             new.kill("n1")

@@ -130,7 +130,7 @@ def test_bench_of_a_number_of_operations_does_exactly_so_many(node: Playground) 
         finish(start(node, "--operations", "101", "--concurrency", "8", "--keys", "50", "-o", "json"))
     )
     assert found["total"]["count"] == 101
-    assert found["total"]["absent"] == 0
+    assert found["total"]["not_found"] == 0
     assert (found["latency_from"], found["intended_per_second"]) == ("actual start", None)
     with harness.connect_sync(node) as client:
         assert [item.key for item in client.range(prefix="bench/")] == [
@@ -147,7 +147,7 @@ def test_bench_interrupted_by_ctrl_c_prints_what_it_measured(node: Playground, t
     harness.until(lambda: log.exists() and "Tag=" in log.read_text(), what="a measured interval")
     os.killpg(program.pid, signal.SIGINT)  # as a terminal does: the whole group
     out = finish(program, 130)
-    assert "Ctrl-C ended it after" in out
+    assert "Interrupted by Ctrl-C after" in out
     rows = {
         line.split()[0]: line.split()
         for line in out.splitlines()

@@ -217,7 +217,7 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
     with _put_aside(n3.data_path):
         try:
             await asyncio.to_thread(cluster.start, "n2")
-            with pytest.raises(PlaygroundError, match="n3 runs, and waits"):
+            with pytest.raises(PlaygroundError, match="n3 is running but not ready"):
                 await asyncio.to_thread(cluster.start, "n3")
             # n3 gives another reason for waiting until n2 has answered it.
             reason = re.compile("has been a member with another data directory.*kvctl node replace n3")

@@ -97,7 +97,7 @@ def test_cluster_up_without_credentials_says_so_instead_of_waiting(
 ) -> None:
     """The node keeps running."""
     monkeypatch.delenv(DIRECTORY_VARIABLE)
-    assert "n1 runs, but denies access" in run("cluster", "up", "--dir", str(cluster.directory)).err
+    assert "n1 is running but denied access" in run("cluster", "up", "--dir", str(cluster.directory)).err
     assert cluster.nodes[0].state == "running"
 
 

@@ -47,7 +47,7 @@ def start_and_await_refusal(cluster: Playground, name: str, reason: str) -> None
     """
 
     def gives_reason() -> bool:
-        with pytest.raises(PlaygroundError, match=f"{name} runs, and waits") as refused:
+        with pytest.raises(PlaygroundError, match=f"{name} is running but not ready") as refused:
             cluster.start(name)
         return bool(re.search(reason, str(refused.value)))
 
@@ -129,7 +129,7 @@ def test_removed_node_ends_and_stays_away(filled: Playground) -> None:
     """By itself, once it holds nothing; started again with its old data it says what to do."""
     name = filled.add()
     kvctl(filled, "node", "add", f"{name}={filled.node(name).address}")
-    filled.start(name, is_invited=True)
+    filled.start(name, expect_join=True)
     kvctl(filled, "node", "remove", name, "--wait")
     harness.until(lambda: filled.node(name).state == "died", what="that the removed node ends")
     with pytest.raises(PlaygroundError) as refused:
@@ -141,7 +141,7 @@ def test_node_that_died_while_it_took_shards_can_be_removed(filled: Playground) 
     """Its moves are given up; started again, it learns that it is no member, and ends."""
     name = filled.add()
     kvctl(filled, "node", "add", f"{name}={filled.node(name).address}")
-    filled.start(name, is_invited=True)
+    filled.start(name, expect_join=True)
     filled.kill(name)
     kvctl(filled, "node", "remove", name, "--wait")
     assert [node["member"]["name"] for node in await_rest(filled)["nodes"]] == ["n1", "n2", "n3"]

@@ -90,7 +90,7 @@ class WipeMajority(ProcessFault):
         try:
             await asyncio.to_thread(board.playground.start, name)
         except PlaygroundError as error:
-            if error.goes_on:
+            if error.in_progress:
                 return
             board.recorder.finding(f"{name} does not start with an empty disk: {error}\n{error.log_tail}")
         else:
@@ -134,7 +134,7 @@ class ReplaceDisk(ProcessFault):
         name = self.nodes[0]
         await kvctl(board, "node", "replace", name)
         try:
-            await asyncio.to_thread(board.playground.start, name, CHANGE_S_MAX, is_invited=True)
+            await asyncio.to_thread(board.playground.start, name, CHANGE_S_MAX, expect_join=True)
         except PlaygroundError as error:
             board.recorder.finding(f"{name} does not start after it was replaced: {error}\n{error.log_tail}")
         members = [node["member"]["name"] for node in (await kvctl(board, "node", "list")).get("nodes", ())]

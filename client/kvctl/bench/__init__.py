@@ -1,5 +1,4 @@
-"""`kvctl bench`: a load generator without coordinated omission.
+"""`kvctl bench`: a load generator that measures throughput and latency without coordinated omission.
 
-Owns the load, its schedule and its statistics. It reads and writes only keys under its own prefix, through the SDK, as any
-application would. Everything but `command` is imported when the command runs.
+It uses the SDK as an application would, and only touches keys under its own prefix.
 """

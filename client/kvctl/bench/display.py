@@ -1,7 +1,4 @@
-"""What a run shows while it runs: a bar with live figures, on a terminal.
-
-Owns the bar, on standard error; without a terminal there is none.
-"""
+"""Shows a progress bar with live results on standard error, if that is a terminal."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class Display:
-    """One bar at a time; use it with `with`."""
+    """A context manager that shows the progress bar of the current phase."""
 
     def __init__(self) -> None:
         self._progress: Progress | None = None
@@ -52,7 +49,7 @@ class Display:
             self._progress.stop()
 
     def phase(self, text: str, total: float | None) -> None:
-        """The next bar; None: nobody knows how long it takes."""
+        """Replace the bar with one for a new phase. A `total` of None means that its length is unknown."""
         self._began = time.monotonic()
         if self._progress is not None:
             if self._task is not None:
@@ -60,16 +57,16 @@ class Display:
             self._task = self._progress.add_task(text, total=total, text="")
 
     def show(self, completed: float | None, text: str = "") -> None:
-        """How far it is; None: as far as the seconds since its beginning."""
+        """Update the bar. If `completed` is None, use the seconds since the phase began."""
         if self._progress is not None and self._task is not None:
             done = time.monotonic() - self._began if completed is None else completed
             self._progress.update(self._task, completed=done, text=text)
 
     def show_live(self, plan: Plan, live: Live) -> None:
-        """The load's figures."""
+        """Update the bar with the current throughput, latency and error count."""
         errors = f"  [red]{count_text(live.errors, 'error')}[/]" if live.errors else ""
         latencies = (
-            "no answers"
+            "no responses"
             if math.isnan(live.p50_ms)
             else f"p50 {span_text(live.p50_ms)}  p99 {span_text(live.p99_ms)}"
         )

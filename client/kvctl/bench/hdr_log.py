@@ -1,7 +1,8 @@
-"""An HdrHistogram log: a line for each interval and kind of operation, with the whole histogram in it.
+"""Writes an HdrHistogram log, with one histogram per interval and kind of operation.
 
-Owns the format, version 1.3 of Java's HistogramLogWriter: a tag for each kind, histograms in nanoseconds (V2, compressed,
-base64), intervals in seconds after the base time, maxima in milliseconds. hdrhistogram's own writer knows no tags.
+The format is version 1.3 of Java's HistogramLogWriter. Histograms are in nanoseconds (V2, compressed,
+base64), interval times in seconds after the base time, and maxima in milliseconds. Each kind of operation is
+a tag, which the writer in the hdrhistogram package does not support.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ VERSION = "1.3"
 
 
 class HdrLog:
-    """A log under way; what was written is in the file at once, so that an early end leaves all of it."""
+    """An open log file. It is line-buffered, so that an interrupted run keeps its intervals."""
 
     def __init__(self, path: Path, title: str) -> None:
-        """Raises OSError if the file cannot be written; what was in it is gone."""
+        """Create or truncate the file and write the title. Raise OSError if that fails."""
         self._file = path.open("w", encoding="utf-8", buffering=1)
         self._file.write(f"#[{title}]\n#[Histogram log format version {VERSION}]\n")
 
     def begin(self, at_unix_s: float) -> None:
-        """The measured time begins."""
+        """Write the start time of the measurement and the column headings."""
         date = datetime.fromtimestamp(at_unix_s, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")
         self._file.write(f"#[StartTime: {at_unix_s:.3f} (seconds since epoch), {date}]\n")
         self._file.write(f"#[BaseTime: {at_unix_s:.3f} (seconds since epoch)]\n")
@@ -33,7 +34,7 @@ class HdrLog:
         )
 
     def write(self, start_s: float, length_s: float, by_tag: Mapping[str, Latency]) -> None:
-        """An interval, by its distance from the beginning."""
+        """Write the histograms of the interval that starts `start_s` seconds into the measurement."""
         for tag, latency in by_tag.items():
             max_ms = latency.histogram.get_max_value() / 1e6
             self._file.write(
@@ -41,5 +42,4 @@ class HdrLog:
             )
 
     def close(self) -> None:
-        """No more intervals."""
         self._file.close()

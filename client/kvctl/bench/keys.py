@@ -1,7 +1,4 @@
-"""Which key an operation takes: uniform, zipf, latest and hotspot, with YCSB's constants.
-
-Owns the distributions. Pure: draws from the random generator it is given, and knows keys by their numbers only.
-"""
+"""The key distributions of the benchmark: uniform, zipf, latest and hotspot, with YCSB's constants."""
 
 from __future__ import annotations
 
@@ -11,46 +8,45 @@ from abc import ABC, abstractmethod
 from kvctl.bench.plan import Plan
 
 HOT_KEYS = 0.2
-"""YCSB's hotspot: this share of the keys ..."""
+"""The fraction of the keys that are hot in the hotspot distribution."""
 HOT_OPERATIONS = 0.8
-"""... gets this share of the operations."""
+"""The fraction of the operations that go to the hot keys."""
 ZETA_TERMS_EXACT = 1_000
 
 
 class Keys(ABC):
-    """Numbers of keys."""
+    """A distribution that chooses keys by their numbers."""
 
     @abstractmethod
     def read(self) -> int:
-        """The next key to read."""
+        """Return the number of the next key to read."""
 
     def write(self) -> int:
-        """The next key to write."""
+        """Return the number of the next key to write."""
         return self.read()
 
 
 class Uniform(Keys):
-    """Every key alike."""
+    """Chooses every key with the same probability."""
 
     def __init__(self, keys: int, rng: random.Random) -> None:
         self._keys = keys
         self._random = rng.random
 
     def read(self) -> int:
-        """See `Keys`."""
         return int(self._random() * self._keys)
 
 
 class Zipf(Keys):
-    """The key of rank i is taken in proportion to 1 / i**theta; key 0 has rank 1.
+    """Chooses the key of rank i with a probability proportional to 1 / i**theta. Key 0 has rank 1.
 
-    Gray et al., "Quickly generating billion-record synthetic databases", SIGMOD 1994: constant time for each draw, by an
-    approximation that is exact for the first two ranks. YCSB has it too, and scatters the ranks over the keys; here the
-    store's hash scatters them over the shards.
+    Each draw takes constant time, using an approximation that is exact for the first two ranks (Gray et al.,
+    "Quickly generating billion-record synthetic databases", SIGMOD 1994). YCSB also scrambles the ranks. That
+    is unnecessary here, because the store hashes keys to shards.
     """
 
     def __init__(self, keys: int, theta: float, rng: random.Random) -> None:
-        """`theta` is above 0 and below 1; 0.99 is YCSB's."""
+        """Create the distribution. `theta` must be strictly between 0 and 1, and YCSB uses 0.99."""
         self._keys = keys
         self._random = rng.random
         self._zeta = zeta(keys, theta)
@@ -61,7 +57,6 @@ class Zipf(Keys):
         )
 
     def read(self) -> int:
-        """See `Keys`."""
         u = self._random()
         scaled = u * self._zeta
         if scaled < 1.0 or self._keys == 1:
@@ -72,30 +67,27 @@ class Zipf(Keys):
 
 
 class Latest(Keys):
-    """Writes go round through all keys; reads prefer, by Zipf's law, those that were written last.
+    """Writes cycle through all keys, and reads prefer recently written keys with a Zipf distribution.
 
-    Of several processes each has keys of its own.
+    Each worker process uses a separate set of keys.
     """
 
     def __init__(self, keys: range, theta: float, rng: random.Random) -> None:
         self._keys = keys
         self._ages = Zipf(len(keys), theta, rng)
-        self._last = len(keys) - 1  # loading ends there
+        self._last = len(keys) - 1  # The load phase writes this key last.
 
     def read(self) -> int:
-        """See `Keys`."""
-        return self._keys[
-            self._last - self._ages.read()
-        ]  # a negative position counts from the end: the round before
+        # A negative index wraps around to the keys written in the previous cycle.
+        return self._keys[self._last - self._ages.read()]
 
     def write(self) -> int:
-        """See `Keys`."""
         self._last = (self._last + 1) % len(self._keys)
         return self._keys[self._last]
 
 
 class Hotspot(Keys):
-    """Most operations meet a few keys, the others the rest; alike within each of the two."""
+    """Sends most operations to a small set of hot keys. The choice within each set is uniform."""
 
     def __init__(self, keys: int, rng: random.Random) -> None:
         self._hot = max(1, int(keys * HOT_KEYS))
@@ -103,14 +95,16 @@ class Hotspot(Keys):
         self._random = rng.random
 
     def read(self) -> int:
-        """See `Keys`."""
         if self._random() < HOT_OPERATIONS or not self._cold:
             return int(self._random() * self._hot)
         return self._hot + int(self._random() * self._cold)
 
 
 def zeta(n: int, theta: float) -> float:
-    """The sum of 1 / i**theta for i from 1 to n; beyond a thousand terms by Euler and Maclaurin, to ten digits."""
+    """Return the sum of 1 / i**theta for i from 1 to n.
+
+    Terms beyond ZETA_TERMS_EXACT are approximated to ten digits with the Euler-Maclaurin formula.
+    """
     exact = min(n, ZETA_TERMS_EXACT)
     total: float = sum(i**-theta for i in range(1, exact + 1))
     if n == exact:
@@ -121,7 +115,7 @@ def zeta(n: int, theta: float) -> float:
 
 
 def make_keys(plan: Plan, index: int, rng: random.Random) -> Keys:
-    """The distribution that a process of a run draws from."""
+    """Return the key distribution for the worker process with the given index."""
     match plan.distribution:
         case "uniform":
             return Uniform(plan.keys, rng)

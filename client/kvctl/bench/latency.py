@@ -1,6 +1,7 @@
-"""Latencies: a histogram that keeps three significant digits (HdrHistogram), and what is exact beside it.
+"""Latency statistics based on an HdrHistogram with three significant digits.
 
-Owns the unit: microseconds come in, milliseconds go out, nanoseconds are in the histogram, as its tools expect.
+Input is in microseconds and summaries are in milliseconds. The histogram stores nanoseconds, as HdrHistogram
+tools expect.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ PERCENTILES = (50.0, 95.0, 99.0, 99.9)
 
 
 class Summary(NamedTuple):
-    """Milliseconds."""
+    """Latency statistics in milliseconds."""
 
     average: float
     min: float
@@ -31,7 +32,7 @@ class Summary(NamedTuple):
 
 
 class Latency:
-    """The latencies of some operations."""
+    """A latency histogram together with the exact count, sum, minimum and maximum."""
 
     def __init__(self) -> None:
         self.histogram = Histogram(NS_MIN, NS_MAX, SIGNIFICANT_DIGITS)
@@ -41,7 +42,7 @@ class Latency:
         self._max_us = 0
 
     def record(self, microseconds: array[int]) -> None:
-        """Add some."""
+        """Record a batch of latencies."""
         if not microseconds:
             return
         for value, times in Counter(microseconds).items():
@@ -52,7 +53,7 @@ class Latency:
         self._max_us = max(self._max_us, max(microseconds))
 
     def add(self, other: Latency) -> None:
-        """Add those of another."""
+        """Merge another histogram into this one."""
         if other.count:
             self.histogram.add(other.histogram)
             self.count += other.count
@@ -61,7 +62,7 @@ class Latency:
             self._max_us = max(self._max_us, other._max_us)
 
     def summary(self) -> Summary | None:
-        """The figures; None if there was no operation. Percentiles are right to three digits, the others exact."""
+        """Return the statistics, or None if nothing was recorded. Percentiles have three digits."""
         if not self.count:
             return None
         at = self.histogram.get_percentile_to_value_dict(list(PERCENTILES))

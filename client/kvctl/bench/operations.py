@@ -1,6 +1,6 @@
-"""How each kind of operation is done with the SDK.
+"""Implements each kind of benchmark operation with the SDK.
 
-Owns the translation of kinds into calls, nothing of their time. Every function returns True where a read found no key.
+Every operation returns True if it was a read that found no key, and False otherwise.
 """
 
 from __future__ import annotations
@@ -16,27 +16,27 @@ Target: TypeAlias = AsyncClient | AsyncSession
 Perform: TypeAlias = Callable[[Target], Awaitable[bool]]
 
 RANGE_KEYS = 10
-"""What a range reads."""
+"""The number of keys that a range operation reads."""
 
 
 class Operations:
-    """The operations of one process."""
+    """Performs operations with the keys and values of one worker's workload."""
 
     def __init__(self, plan: Plan, workload: Workload) -> None:
         self._workload = workload
         self._prefix = plan.prefix
-        self._reading: dict[str, Any] = {
+        self._read_options: dict[str, Any] = {
             "consistency": Consistency[plan.read_consistency.upper()],
             "max_staleness": plan.max_staleness_s,
         }
-        self._writing: dict[str, Any] = {
+        self._write_options: dict[str, Any] = {
             "consistency": Consistency[plan.write_consistency.upper()],
             "acks": plan.acks,
         }
 
     @property
     def by_kind(self) -> dict[str, Perform]:
-        """The function for each kind."""
+        """The method that performs each kind of operation."""
         return {
             "read": self.read,
             "write": self.write,
@@ -48,33 +48,35 @@ class Operations:
 
     async def read(self, target: Target) -> bool:
         """Get a key."""
-        return await target.get(self._workload.read_key(), **self._reading) is None
+        return await target.get(self._workload.read_key(), **self._read_options) is None
 
     async def write(self, target: Target) -> bool:
         """Put a key."""
-        await target.put(self._workload.write_key(), self._workload.value(), **self._writing)
+        await target.put(self._workload.write_key(), self._workload.value(), **self._write_options)
         return False
 
     async def delete(self, target: Target) -> bool:
         """Delete a key."""
-        await target.delete(self._workload.write_key(), **self._writing)
+        await target.delete(self._workload.write_key(), **self._write_options)
         return False
 
     async def cas(self, target: Target) -> bool:
-        """Read a key, and write it if nobody else did meanwhile: two requests, as in any application."""
+        """Read a key and then write it with compare-and-set. The latency covers both requests."""
         key = self._workload.write_key()
         found = await target.get(key, consistency=Consistency.STRONG)
         await target.compare_and_set(key, self._workload.value(), 0 if found is None else found.revision)
         return False
 
     async def txn(self, target: Target) -> bool:
-        """Write two keys, both or none; mostly on two shards."""
+        """Write two keys in one transaction. The keys are usually on different shards."""
         first, second = self._workload.two_keys()
         await target.txn().then(Put(first, self._workload.value()), Put(second, self._workload.value())).run()
         return False
 
     async def range(self, target: Target) -> bool:
-        """Read the next few keys, and their values, from a key on."""
+        """Read up to RANGE_KEYS keys with their values, starting at a key chosen by the workload."""
         start = self._workload.read_key()
-        page = await target.range_page(prefix=self._prefix, start=start, limit=RANGE_KEYS, **self._reading)
+        page = await target.range_page(
+            prefix=self._prefix, start=start, limit=RANGE_KEYS, **self._read_options
+        )
         return not page.items

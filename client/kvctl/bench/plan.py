@@ -1,7 +1,4 @@
-"""What one run does: the same for all of its processes, and complete, so that it can be shown and repeated.
-
-Owns the small languages of the options (durations, mixes, sizes). Decides nothing while the load runs.
-"""
+"""The parameters of a benchmark run, and the parsing and validation of the options that set them."""
 
 from __future__ import annotations
 
@@ -13,9 +10,9 @@ from dataclasses import dataclass
 from kvctl.cli.errors import usage
 
 KINDS = ("read", "write", "delete", "cas", "txn", "range")
-"""What an operation can be, in the order of the table."""
+"""The kinds of operations, in the order of the results table."""
 ALIASES = {"get": "read", "put": "write", "del": "delete"}
-"""What the SDK and the other commands call them."""
+"""Alternative names for --mix, as used by the SDK and the other commands."""
 VALUE_SIZE_BYTES_MAX = 1 << 20
 KEY_SIZE_BYTES_MAX = 400
 NUMBER_DIGITS = 8
@@ -26,27 +23,27 @@ _DURATION = re.compile(r"(\d+(?:\.\d*)?|\.\d+) ?(|ms|s|m|min|h)")
 
 @dataclass(frozen=True)
 class Plan:
-    """One run. Seconds and bytes; rates, callers and operations are for all processes together."""
+    """The complete parameters of a run. Rate, concurrency and operations are totals over all processes."""
 
     endpoints: tuple[str, ...]
     transport: str
     timeout_s: float
-    """Of one operation, all attempts together."""
+    """The timeout of one operation, including retries."""
     rate: float | None
-    """Operations due a second: an open loop. None: a closed loop."""
+    """The operations per second of an open loop, or None for a closed loop."""
     arrivals: str
-    """ "poisson" or "even": the gaps of an open loop."""
+    """The spacing of operations in an open loop: "poisson" or "even"."""
     concurrency: int
-    """The most operations under way at once; in a closed loop always so many."""
+    """The maximum number of operations in flight. A closed loop always has this many."""
     duration_s: float
-    """Infinite where `operations` ends the run."""
+    """The length of the measurement. It is infinite if `operations` limits the run instead."""
     operations: int | None
     warmup_s: float
     processes: int
     clients: int
-    """SDK clients in each process; each has a connection to every node."""
+    """The number of SDK clients per process. Each has a connection to every node."""
     mix: Mapping[str, float]
-    """Shares of the kinds of operations; their sum is 1."""
+    """The share of each kind of operation. The shares add up to 1."""
     keys: int
     distribution: str
     zipf_theta: float
@@ -62,44 +59,44 @@ class Plan:
     seed: int
     interval_s: float
     traces: str
-    """The file of the spans; "": none."""
+    """The path of the span file, or an empty string to disable tracing."""
     sample_ratio: float
-    """The share of the operations that have spans."""
+    """The fraction of the operations that are traced."""
 
     @property
     def uri(self) -> str:
-        """The cluster's address for the SDK."""
+        """The URI to pass to `kvclient.connect`."""
         return f"kv://{','.join(self.endpoints)}?timeout={self.timeout_s}&transport={self.transport}"
 
     @property
     def measures(self) -> bool:
-        """Whether there is a load at all: with 0 operations keys are only written, or deleted."""
+        """False if the run only loads or deletes keys, because `operations` is 0."""
         return self.operations != 0
 
     def callers_of(self, index: int) -> int:
-        """How many of the operations under way belong to a process."""
+        """Return the number of callers in the worker with the given index."""
         return share(self.concurrency, self.processes, index)
 
     def operations_of(self, index: int) -> int | None:
-        """How many operations a process does; None: until the time is over."""
+        """Return the number of operations for a worker, or None if the run is limited by time."""
         return None if self.operations is None else share(self.operations, self.processes, index)
 
     def keys_of(self, index: int) -> range:
-        """The numbers of the keys that a process loads and deletes: every key belongs to exactly one."""
+        """Return the numbers of the keys that a worker loads and deletes. Each key has exactly one worker."""
         return range(index, self.keys, self.processes)
 
     def key(self, number: int) -> bytes:
-        """A key's name."""
-        return b"%b%08d" % (self.prefix, number)  # NUMBER_DIGITS
+        """Return the key with the given number."""
+        return b"%b%08d" % (self.prefix, number)  # The width must equal NUMBER_DIGITS.
 
 
 def share(total: int, parts: int, index: int) -> int:
-    """The size of one of so many parts that are as equal as can be."""
+    """Return the size of part `index` when `total` is divided as evenly as possible into `parts`."""
     return total // parts + (index < total % parts)
 
 
 def parse_duration(text: str, option: str) -> float:
-    """Seconds, from "10s", "500ms", "1.5min", "2h" or a plain number. Raises a usage failure."""
+    """Parse "10s", "500ms", "1.5min", "2h" or a bare number into seconds, or raise a usage error."""
     found = _DURATION.fullmatch(text.strip())
     if found is None:
         raise usage(f"{option}: {text!r} is not a duration", f"for example {option} 10s, 500ms or 2min")
@@ -107,7 +104,7 @@ def parse_duration(text: str, option: str) -> float:
 
 
 def parse_mix(text: str) -> dict[str, float]:
-    """Shares from "read=90,write=10", whatever their sum. Raises a usage failure."""
+    """Parse "read=90,write=10" into shares that add up to 1, or raise a usage error."""
     weights: dict[str, float] = {}
     for part in text.split(","):
         name, equals, number = part.strip().partition("=")
@@ -118,14 +115,15 @@ def parse_mix(text: str) -> dict[str, float]:
                 "for example --mix read=90,write=10",
             )
         if kind in weights:
-            raise usage(f"--mix names {kind} twice")
+            raise usage(f"--mix lists {kind} twice")
         try:
             weight = float(number) if equals else 1.0
         except ValueError:
             weight = math.nan
         if not 0 <= weight < math.inf:
             raise usage(
-                f"--mix: {part.strip()!r} has no share that is a number", "for example --mix read=90,write=10"
+                f"--mix: the share in {part.strip()!r} must be a non-negative number",
+                "for example --mix read=90,write=10",
             )
         weights[kind] = weight
     total = sum(weights.values())
@@ -135,37 +133,43 @@ def parse_mix(text: str) -> dict[str, float]:
 
 
 def parse_sizes(text: str) -> tuple[int, int]:
-    """Bytes from "100", or the bounds of "64-4096". Raises a usage failure."""
+    """Parse "100" or "64-4096" into a minimum and a maximum size in bytes, or raise a usage error."""
     low, dash, high = text.replace(" ", "").partition("-")
     ends = (low, high if dash else low)
     if not all(end.isascii() and end.isdigit() and len(end) < 9 for end in ends):
         raise usage(
-            f"--value-size: {text!r} is neither a number of bytes nor two",
+            f"--value-size: {text!r} is not a number of bytes or a range",
             "for example --value-size 100 or 64-4096",
         )
-    least, most = (int(end) for end in ends)
-    if least > most:
-        raise usage(f"--value-size: {least} is more than {most}", f"--value-size {most}-{least}")
-    if most > VALUE_SIZE_BYTES_MAX:
-        raise usage(f"--value-size: values have at most {VALUE_SIZE_BYTES_MAX} bytes (1 MiB)")
-    return least, most
+    size_min, size_max = (int(end) for end in ends)
+    if size_min > size_max:
+        raise usage(
+            f"--value-size: the minimum {size_min} is greater than the maximum {size_max}",
+            f"use --value-size {size_max}-{size_min}",
+        )
+    if size_max > VALUE_SIZE_BYTES_MAX:
+        raise usage(f"--value-size: a value can have at most {VALUE_SIZE_BYTES_MAX} bytes (1 MiB)")
+    return size_min, size_max
 
 
 def check(plan: Plan) -> None:
-    """Whether the parts go together. Raises a usage failure."""
+    """Raise a usage error if the plan's parameters are out of range or conflict with each other."""
     if not plan.prefix or len(plan.prefix) + NUMBER_DIGITS > KEY_SIZE_BYTES_MAX:
         raise usage(
-            f"--prefix has {len(plan.prefix)} bytes; it needs 1 to {KEY_SIZE_BYTES_MAX - NUMBER_DIGITS}"
+            f"--prefix has {len(plan.prefix)} bytes, but must have 1 to {KEY_SIZE_BYTES_MAX - NUMBER_DIGITS}"
         )
     if plan.duration_s <= 0 or plan.interval_s < INTERVAL_S_MIN:
-        raise usage(f"--duration must be more than 0, --interval at least {INTERVAL_S_MIN:g} s")
+        raise usage(f"--duration must be greater than 0, and --interval at least {INTERVAL_S_MIN:g} s")
     for name, total in (("--concurrency", plan.concurrency), ("--keys", plan.keys)):
         if total < plan.processes:
-            raise usage(f"{name} {total} is less than --processes {plan.processes}: each of them needs one")
+            raise usage(
+                f"{name} {total} is less than --processes {plan.processes}",
+                f"raise {name} or use fewer processes",
+            )
     if plan.distribution in ("zipf", "latest") and not 0 < plan.zipf_theta < 1:
-        raise usage(f"--zipf-theta {plan.zipf_theta:g} is not between 0 and 1", "0.99 is what YCSB has")
+        raise usage(f"--zipf-theta {plan.zipf_theta:g} is not between 0 and 1", "YCSB uses 0.99")
     if "txn" in plan.mix and plan.keys < 2 * plan.processes:
-        raise usage("--mix: a txn writes two keys", f"give --keys {2 * plan.processes} or more")
+        raise usage("--mix: txn needs two keys per process", f"use --keys {2 * plan.processes} or more")
     if plan.acks is not None and plan.write_consistency != "eventual":
         raise usage("--acks needs --write-consistency eventual", "strong writes wait for a majority")
     if plan.max_staleness_s is not None and plan.read_consistency != "bounded":

@@ -1,8 +1,8 @@
-"""An event loop that wakes up when it should.
+"""An asyncio event loop with sub-millisecond timer precision.
 
-asyncio's own rounds its timers up to whole milliseconds, because epoll_wait(2) takes them so; an open loop would report the
-half millisecond or more as the cluster's latency. select(2) takes microseconds, and an epoll descriptor can be waited for like
-any other. The rest is the kernel's timer slack, 50 µs unless a thread asks for less (prctl(2)).
+asyncio rounds timeouts up to whole milliseconds for epoll_wait(2), and an open-loop benchmark would report
+that delay as the cluster's latency. This loop instead waits on the epoll descriptor with select(2), which
+takes microseconds. It also lowers the thread's timer slack from the default of 50 µs with prctl(2).
 """
 
 from __future__ import annotations
@@ -18,18 +18,17 @@ TIMER_SLACK_NS = 1_000
 
 
 def precise_loop() -> asyncio.AbstractEventLoop:
-    """A loop for this thread, whose timers are punctual to about 50 µs on Linux; elsewhere what asyncio has."""
+    """Return a new loop whose timers are accurate to about 50 µs on Linux, or a standard loop elsewhere."""
     if sys.platform != "linux":
         return asyncio.new_event_loop()
-    ctypes.CDLL(None).prctl(
-        PR_SET_TIMERSLACK, TIMER_SLACK_NS, 0, 0, 0
-    )  # where it is refused, the slack stays
-    return asyncio.SelectorEventLoop(_PunctualSelector())
+    # If the call fails, the thread keeps its default timer slack.
+    ctypes.CDLL(None).prctl(PR_SET_TIMERSLACK, TIMER_SLACK_NS, 0, 0, 0)
+    return asyncio.SelectorEventLoop(_PreciseSelector())
 
 
 if sys.platform == "linux":
 
-    class _PunctualSelector(selectors.EpollSelector):
+    class _PreciseSelector(selectors.EpollSelector):
         def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
             if timeout is None or timeout > 0:
                 select.select([self], [], [], timeout)

@@ -1,7 +1,7 @@
-"""The processes of a run, as their starter sees them.
+"""Starts the benchmark's worker processes, runs their phases in lockstep, and stops them.
 
-Owns their start, their phases in step, and their end: none outlives the run. One process of Python fills one core; more of them
-share the rate, the callers, the operations and the keys.
+A Python process can use only one core, so the rate, callers, operations and keys are divided among several
+workers. No worker outlives the run.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from kvctl.bench.worker import Go, Stop, work
 from kvctl.cli.errors import CliError, ExitCode, by_reason
 
 BEGIN_IN_S = 0.05
-"""From the order to begin to the beginning: every process has heard of it by then."""
+"""The delay before a phase starts, which gives every worker time to receive the `Go` message."""
 TICK_S = 0.25
-END_S_MAX = 5.0
+EXIT_TIMEOUT_S = 5.0
 
 
 class Processes:
-    """Starts them; use it with `with`."""
+    """The pool of worker processes. It starts them on construction and stops them when its context exits."""
 
     def __init__(self, plan: Plan) -> None:
-        context = get_context("spawn")  # never a copy of this process, which has threads
-        self._ends: dict[Connection[Any, Any], int] = {}
+        context = get_context("spawn")  # Forking is unsafe, because this process has threads.
+        self._pipes: dict[Connection[Any, Any], int] = {}
         self._processes = []
-        self.is_interrupted = self._stop_sent = False
-        with _interrupts(
-            signal.SIG_IGN
-        ):  # Ctrl-C goes to all processes of a terminal; this one tells the others
+        self.is_interrupted = False
+        self._stop_sent = False
+        # The terminal sends Ctrl-C to every process. The workers ignore it and are stopped by this process.
+        with _sigint_handler(signal.SIG_IGN):
             for index in range(plan.processes):
-                mine, theirs = context.Pipe()
+                parent_pipe, child_pipe = context.Pipe()
                 process = context.Process(
-                    target=work, args=(plan, index, theirs), daemon=True, name=f"kvctl bench {index}"
+                    target=work, args=(plan, index, child_pipe), daemon=True, name=f"kvctl bench {index}"
                 )
                 process.start()
-                theirs.close()
-                self._ends[mine] = index
+                child_pipe.close()
+                self._pipes[parent_pipe] = index
                 self._processes.append(process)
 
     def __enter__(self) -> Processes:
@@ -53,16 +53,16 @@ class Processes:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for end in self._ends:
-            end.close()  # which tells them to go
+        for pipe in self._pipes:
+            pipe.close()  # A worker exits when its pipe is closed.
         for process in self._processes:
-            process.join(END_S_MAX if error is None else 0.0)
+            process.join(EXIT_TIMEOUT_S if error is None else 0.0)
             if process.is_alive():
                 process.kill()
                 process.join()
 
     def connect(self) -> None:
-        """Wait until all have connected. Raises the failure of one that cannot."""
+        """Wait until all workers have connected to the cluster. Raise CliError if one cannot."""
         self._wait_ready(lambda index, message: None, lambda: None)
 
     def run(
@@ -72,70 +72,76 @@ class Processes:
         *,
         may_end_early: bool = False,
     ) -> None:
-        """Begin a phase, and take what the processes say until all are ready for the next one. `on_tick` is called regularly.
+        """Start the next phase and wait until all workers have completed it.
 
-        Ctrl-C raises KeyboardInterrupt; with `may_end_early` the first one ends the phase in an orderly way, and is remembered
-        as `is_interrupted`. Raises the failure of a process that cannot go on.
+        Args:
+            on_message: Called with the worker's index for each message from a worker.
+            on_tick: Called several times per second.
+            may_end_early: Make the first Ctrl-C end the phase gracefully and set `is_interrupted`, instead of
+                raising KeyboardInterrupt.
+
+        Raises:
+            CliError: A worker failed or died.
         """
-        self._tell_all(Go(time.monotonic() + BEGIN_IN_S))
+        self._broadcast(Go(time.monotonic() + BEGIN_IN_S))
         if not may_end_early:
             self._wait_ready(on_message, on_tick)
             return
-        with _interrupts(self._interrupt):
+        with _sigint_handler(self._interrupt):
             self._wait_ready(on_message, on_tick)
 
     def _wait_ready(self, on_message: Callable[[int, Message], None], on_tick: Callable[[], None]) -> None:
-        busy = set(self._ends)
+        busy = set(self._pipes)
         next_tick = 0.0
         while busy:
-            for end in wait(list(busy), TICK_S):
-                assert isinstance(end, Connection)
-                message = _receive(end)
+            for pipe in wait(list(busy), TICK_S):
+                assert isinstance(pipe, Connection)
+                message = _receive(pipe)
                 if isinstance(message, Ready):
-                    busy.discard(end)
+                    busy.discard(pipe)
                 else:
-                    on_message(self._ends[end], message)
+                    on_message(self._pipes[pipe], message)
             if (now := time.monotonic()) >= next_tick:
                 on_tick()
                 next_tick = now + TICK_S / 2
             if self.is_interrupted and not self._stop_sent:
                 self._stop_sent = True
-                self._tell_all(Stop())
+                self._broadcast(Stop())
 
-    def _tell_all(self, order: Go | Stop) -> None:
-        for end in self._ends:
+    def _broadcast(self, order: Go | Stop) -> None:
+        for pipe in self._pipes:
             try:
-                end.send(order)
+                pipe.send(order)
             except OSError:
-                raise _died() from None
+                raise _worker_died_error() from None
 
     def _interrupt(self, *_: object) -> None:
-        """Ctrl-C. It only notes it, so that no message is torn in the middle."""
+        """Handle the first Ctrl-C by setting a flag, because an exception could interrupt a pipe message."""
         if self.is_interrupted:
             raise KeyboardInterrupt
         self.is_interrupted = True
 
 
-def _receive(end: Connection[Any, Any]) -> Message:
+def _receive(pipe: Connection[Any, Any]) -> Message:
     try:
-        message: Message = end.recv()
+        message: Message = pipe.recv()
     except (EOFError, OSError):
-        raise _died() from None
+        raise _worker_died_error() from None
     if isinstance(message, Failed):
         if not message.reason:
-            raise RuntimeError(f"a process of the load generator failed\n{message.message}")
+            raise RuntimeError(f"a worker process of the load generator failed\n{message.message}")
         raise by_reason(message.reason, message.message.rstrip("."))
     return message
 
 
-def _died() -> CliError:
-    hint = "is there enough memory? See the kernel's log"
-    return CliError(ExitCode.INTERNAL, "GENERATOR_DIED", "a process of the load generator died", hint)
+def _worker_died_error() -> CliError:
+    hint = "check the kernel log for an out-of-memory kill"
+    return CliError(ExitCode.INTERNAL, "GENERATOR_DIED", "a worker process of the load generator died", hint)
 
 
 @contextmanager
-def _interrupts(handler: Callable[..., None] | signal.Handlers) -> Iterator[None]:
-    """Do something else at Ctrl-C for a while."""
+def _sigint_handler(handler: Callable[..., None] | signal.Handlers) -> Iterator[None]:
+    """Install a SIGINT handler for the duration of the block."""
     before = signal.signal(signal.SIGINT, handler)
     try:
         yield

@@ -1,6 +1,6 @@
-"""How a run's results look: a table and a few sentences for people, JSON for programs.
+"""Presents the results of a benchmark run as a table with explanatory notes, or as JSON.
 
-Owns what is said about them, and when. A sentence is only said where it changes what the figures mean.
+A note is added only if it affects how the numbers should be read.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any
 
 from kvctl.bench.format import (
     data_text,
-    given_text,
     ms_text,
+    number_text,
     percent_text,
     plan_text,
     rate_text,
@@ -33,35 +33,36 @@ from kvctl.cli.output import Part, Renderable, Result
 from kvctl.cli.table import Table
 
 KEPT_UP_SHARE = 0.95
-"""Of the intended rate, or of what was due; the others had not ended when the time was over."""
-WAITED_SHARE = 1.25
-"""From the intended start the 99th percentile is so many times that from the actual start: waiting is worth a sentence."""
+"""The cluster kept up if it completed this fraction of the target rate or of the started operations in time.
+"""
+QUEUEING_FACTOR = 1.25
+"""Queueing is reported if the p99 latency exceeds the p99 service time by this factor."""
 CPU_SHARE_HIGH = 0.85
-"""Of a core; beyond, a generator measures itself."""
+"""The fraction of a core above which the load generator distorts its own measurements."""
 LATE_MS_MAX = 2.0
 INTERVALS_MIN = 4
-UNEVEN_FACTOR = 3.0
-"""The worst interval's 99th percentile is so many times the median one."""
+SPIKE_FACTOR = 3.0
+"""A latency spike is reported if the worst interval's p99 exceeds the median p99 by this factor."""
 WIDTH_MAX = 100
-"""Of sentences."""
-MEANINGS = {
-    "COMPARE_FAILED": "another writer was faster",
-    "CONFLICT": "lost against another transaction",
-    CUT_SHORT: "under way at Ctrl-C",
+"""The width in columns at which notes are wrapped."""
+ERROR_DESCRIPTIONS = {
+    "COMPARE_FAILED": "another client wrote the key first",
+    "CONFLICT": "conflict with another transaction",
+    CUT_SHORT: "in flight at Ctrl-C",
 }
-FIGURES = ("average", "min", "p50", "p95", "p99", "p99_9", "max")
+STATISTICS = ("average", "min", "p50", "p95", "p99", "p99_9", "max")
 HEADERS = (
     "operation",
     "count",
     "ops/s",
-    *(figure.replace("_", ".") for figure in FIGURES),
+    *(figure.replace("_", ".") for figure in STATISTICS),
     "errors",
     "unknown",
 )
 
 
 class Report:
-    """A run's results."""
+    """The results of a completed or interrupted run."""
 
     def __init__(self, plan: Plan, recorder: Recorder, *, interrupted: bool) -> None:
         self.plan = plan
@@ -72,7 +73,7 @@ class Report:
 
     @property
     def exit_code(self) -> ExitCode:
-        """Interrupted; or, where no operation succeeded, what most of them failed with."""
+        """The exit code: INTERRUPTED after Ctrl-C, that of the most common error if all failed, or OK."""
         if self.interrupted:
             return ExitCode.INTERRUPTED
         if self.total.ended and self.total.errors.total() == self.total.ended:
@@ -80,20 +81,20 @@ class Report:
         return ExitCode.OK
 
     def answer(self, *, timeline: bool = False) -> Result:
-        """All of it; the time line only as JSON."""
+        """Return the command's result. `timeline` adds the results of each interval to the JSON."""
         return Result(self.json(timeline=timeline), self._parts(), self.exit_code)
 
-    # For people.
+    # Text output.
 
     def _parts(self) -> list[Part]:
         parts: list[Part] = [plan_text(self.plan), data_text(self.plan), ""]
         if self.total.latency.count:
             headers = HEADERS if self.total.unknown else HEADERS[:-1]
             rows = [row[: len(headers)] for row in self._rows()]
-            start = "was due" if self.plan.rate is not None else "began"
-            remark = f"Latencies in ms, from the moment when an operation {start}; those of failed operations count, too."
+            start = "scheduled start" if self.plan.rate is not None else "start"
+            remark = f"Latencies are in ms from each operation's {start}, and include failed operations."
             parts += [Table(headers, rows, right=" ".join(headers[1:])), "", remark]
-        return [*parts, *(Renderable(partial(_filled, sentence), WIDTH_MAX) for sentence in self.sentences())]
+        return [*parts, *(Renderable(partial(_wrap, sentence), WIDTH_MAX) for sentence in self.sentences())]
 
     def _rows(self) -> list[list[str]]:
         kinds = self.recorder.kinds
@@ -103,7 +104,9 @@ class Report:
     def _row(self, name: str, result: KindResult) -> list[str]:
         found = result.latency.summary()
         figures = (
-            ["–"] * len(FIGURES) if found is None else [ms_text(getattr(found, figure)) for figure in FIGURES]
+            ["–"] * len(STATISTICS)
+            if found is None
+            else [ms_text(getattr(found, figure)) for figure in STATISTICS]
         )
         return [
             name,
@@ -115,122 +118,135 @@ class Report:
         ]
 
     def sentences(self) -> list[str]:
-        """What one should know about the figures."""
-        said = []
+        """Return the notes that help to interpret the numbers."""
+        notes = []
         if self.interrupted:
             when = (
                 f"after {seconds_text(self.seconds)}" if self.total.ended else "before anything was measured"
             )
-            said.append(f"Ctrl-C ended it {when}.")
-        said += [*self._pace(), *self._unevenness(), *self._errors(), *self._generator()]
-        return said
+            notes.append(f"Interrupted by Ctrl-C {when}.")
+        notes += [
+            *self._throughput_notes(),
+            *self._spike_notes(),
+            *self._error_notes(),
+            *self._generator_notes(),
+        ]
+        return notes
 
-    def _pace(self) -> list[str]:
+    def _throughput_notes(self) -> list[str]:
         plan = self.plan
         total = self.total
-        taken = total.succeeded_in_time / self.seconds if self.seconds else 0.0
+        throughput = total.succeeded_in_time / self.seconds if self.seconds else 0.0
         if plan.rate is not None:
-            return self._open_pace(plan.rate, taken)
-        if taken < 1 or self.interrupted:
+            return self._open_loop_notes(plan.rate, throughput)
+        if throughput < 1 or self.interrupted:
             return []
         return [
-            f"{count_text(plan.concurrency, 'caller')} got {rate_text(taken)} operations/s done. Such a closed loop slows down "
-            f"with the cluster; for latencies under a load of your choice: --rate {round_rate(taken / 2)}"
+            f"Throughput with {count_text(plan.concurrency, 'caller')}: "
+            f"{rate_text(throughput)} operations/s. "
+            "A closed loop slows down when the cluster does. "
+            f"To measure latency at a fixed load, try --rate {round_rate(throughput / 2)}"
         ]
 
-    def _open_pace(self, rate: float, taken: float) -> list[str]:
+    def _open_loop_notes(self, rate: float, throughput: float) -> list[str]:
         total = self.total
-        said = []
+        notes = []
         keeps_up = not total.left_over and (
-            taken >= KEPT_UP_SHARE * rate or total.ended_in_time >= KEPT_UP_SHARE * total.ended
+            throughput >= KEPT_UP_SHARE * rate or total.ended_in_time >= KEPT_UP_SHARE * total.ended
         )
         if not keeps_up:
-            said.append(
-                f"The cluster took {rate_text(taken)} of {given_text(rate)} operations/s; latencies include the time that "
-                "operations waited for their turn."
+            notes.append(
+                f"The cluster completed only {rate_text(throughput)} of {number_text(rate)} operations/s. "
+                "Latencies include the time that operations were queued."
             )
         if total.left_over:
-            said.append(
-                f"{count_text(total.left_over, 'operation')} could not be started before the end: they are in the percentiles "
-                "with what they had waited by then, and not in the counts."
+            notes.append(
+                f"{count_text(total.left_over, 'operation')} could not be started before the end of the run. "
+                "Their time in the queue is included in the latencies, but they are not counted."
             )
         waited = total.latency.summary()
         served = total.service.summary()
         if (
             waited is not None
             and served is not None
-            and (total.left_over or waited.p99 > WAITED_SHARE * served.p99)
+            and (total.left_over or waited.p99 > QUEUEING_FACTOR * served.p99)
         ):
-            said.append(
-                f"Once begun, operations took {span_text(served.p50)} (p50) and {span_text(served.p99)} (p99); the rest is "
-                f"waiting for a turn, as at most {self.plan.concurrency:,} may be under way (--concurrency)."
+            notes.append(
+                f"Once started, operations took {span_text(served.p50)} (p50) and {span_text(served.p99)} "
+                "(p99). The rest of the latency is queueing, because at most "
+                f"{self.plan.concurrency:,} can be in flight (--concurrency)."
             )
-        return said
+        return notes
 
-    def _unevenness(self) -> list[str]:
-        """Where a run has had a bad moment: when, and how bad."""
-        p99s = [0.0 if moment.latency is None else moment.latency.p99 for moment in self.recorder.timeline]
+    def _spike_notes(self) -> list[str]:
+        """Return a note with the time and size of the worst latency spike, if there was one."""
+        p99s = [
+            0.0 if interval.latency is None else interval.latency.p99 for interval in self.recorder.timeline
+        ]
         seen = [p99 for p99 in p99s if p99]
-        if len(seen) < INTERVALS_MIN or max(seen) < UNEVEN_FACTOR * statistics.median(seen):
+        if len(seen) < INTERVALS_MIN or max(seen) < SPIKE_FACTOR * statistics.median(seen):
             return []
         at_s = self.recorder.timeline[p99s.index(max(p99s))].at_s
         when = f"after {seconds_text(at_s)}" if at_s else "at the beginning"
         return [f"p99 over the run {sparkline(p99s)} : {span_text(max(p99s))} at worst, {when}."]
 
-    def _errors(self) -> list[str]:
+    def _error_notes(self) -> list[str]:
         total = self.total
-        said = []
+        notes = []
         reasons = [
-            f"{count:,} {reason}" + (f" ({MEANINGS[reason]})" if reason in MEANINGS else "")
+            f"{count:,} {reason}"
+            + (f" ({ERROR_DESCRIPTIONS[reason]})" if reason in ERROR_DESCRIPTIONS else "")
             for reason, count in total.errors.most_common()
             if reason != OUTCOME_UNKNOWN
         ]
         if reasons:
-            said.append(f"Errors: {', '.join(reasons)}.")
+            notes.append(f"Errors: {', '.join(reasons)}.")
         if total.unknown:
-            said.append(
+            notes.append(
                 f"{count_text(total.unknown, 'write')} may or may not have taken effect (OUTCOME_UNKNOWN)."
             )
         if total.absent:
-            said.append(f"{count_text(total.absent, 'read')} found no key; {self._why_absent()}.")
-        return said
+            notes.append(f"{count_text(total.absent, 'read')} found no key; {self._not_found_hint()}.")
+        return notes
 
-    def _why_absent(self) -> str:
+    def _not_found_hint(self) -> str:
         if "delete" in self.plan.mix:
-            return "the mix deletes some"
-        return "somebody else deletes them" if self.plan.load else "without --no-load they are written first"
+            return "the mix includes deletes"
+        if self.plan.load:
+            return "another client may have deleted them"
+        return "omit --no-load to write the keys first"
 
-    def _generator(self) -> list[str]:
+    def _generator_notes(self) -> list[str]:
         busiest = max((finished.cpu_share for finished in self.recorder.finished), default=0.0)
         if busiest > CPU_SHARE_HIGH:
             return [
-                f"The load generator itself was busy ({percent_text(busiest)} of a core in one process): its own time is in "
-                f"these figures. Use more processes: --processes {self.plan.processes * 2}"
+                f"The load generator was CPU-bound ({percent_text(busiest)} of a core in one process), "
+                f"which affects these results. Try --processes {self.plan.processes * 2}"
             ]
-        late = self._wakes_late().summary()
+        late = self._wakeup_delays().summary()
         if late is not None and late.p99 > LATE_MS_MAX:
             return [
-                f"This machine was busy: the load generator woke up {span_text(late.p99)} late (p99), which is in these "
-                "figures."
+                f"This machine was busy: the load generator woke up {span_text(late.p99)} late (p99), "
+                "which is included in the latencies."
             ]
         return []
 
-    def _wakes_late(self) -> Latency:
+    def _wakeup_delays(self) -> Latency:
         late = Latency()
         for finished in self.recorder.finished:
             late.record(microseconds(finished.wakes_late_us))
         return late
 
-    # For programs.
+    # JSON output.
 
     def json(self, *, timeline: bool = False) -> dict[str, Any]:
-        """Everything; milliseconds and seconds."""
+        """Return all results as a JSON-serializable dict."""
         plan = self.plan
         total = self.total
         recorder = self.recorder
         found = {
             "workload": workload_json(plan),
-            "began": time_text(round(recorder.began_unix_s * 1e3)),
+            "started_at": time_text(round(recorder.began_unix_s * 1e3)),
             "measured_s": round(self.seconds, 3),
             "interrupted": self.interrupted,
             "latency_from": "actual start" if plan.rate is None else "intended start",
@@ -239,19 +255,19 @@ class Report:
             "operations": {kind: self._kind_json(result) for kind, result in recorder.kinds.items()},
             "generator": {
                 "cpu_shares": [round(finished.cpu_share, 3) for finished in recorder.finished],
-                "woke_late_ms": _latency_json(self._wakes_late()),
+                "wakeup_delay_ms": _latency_json(self._wakeup_delays()),
             },
-            "remarks": self.sentences(),
+            "notes": self.sentences(),
         }
         if timeline:
             found["timeline"] = [
                 {
-                    "at_s": round(moment.at_s, 3),
-                    "per_second": round(moment.per_second, 1),
-                    "errors": moment.errors,
-                    "latency_ms": None if moment.latency is None else _rounded(moment.latency._asdict()),
+                    "at_s": round(interval.at_s, 3),
+                    "per_second": round(interval.per_second, 1),
+                    "errors": interval.errors,
+                    "latency_ms": None if interval.latency is None else _rounded(interval.latency._asdict()),
                 }
-                for moment in recorder.timeline
+                for interval in recorder.timeline
             ]
         return found
 
@@ -265,20 +281,20 @@ class Report:
             "service_ms": _latency_json(result.service if self.plan.rate is not None else result.latency),
             "errors": errors,
             "outcome_unknown": result.unknown,
-            "absent": result.absent,
+            "not_found": result.absent,
         }
 
 
-def _filled(sentence: str, width: int) -> str:
+def _wrap(sentence: str, width: int) -> str:
     return textwrap.fill(sentence, min(WIDTH_MAX, width), break_long_words=False, break_on_hyphens=False)
 
 
 def workload_json(plan: Plan) -> dict[str, Any]:
-    """A plan for programs."""
-    plain = asdict(plan)
-    plain["prefix"] = plan.prefix.decode("utf-8", "backslashreplace")
-    plain["duration_s"] = None if plan.operations is not None else plan.duration_s
-    return plain
+    """Return the plan as a JSON-serializable dict."""
+    fields = asdict(plan)
+    fields["prefix"] = plan.prefix.decode("utf-8", "backslashreplace")
+    fields["duration_s"] = None if plan.operations is not None else plan.duration_s
+    return fields
 
 
 def _latency_json(latency: Latency) -> dict[str, float] | None:

@@ -1,7 +1,6 @@
-"""What a run measured: histograms by kind, errors by reason, the time line.
+"""Aggregates the workers' samples into latency histograms, error counts and a timeline.
 
-Owns all statistics, also while the load runs. Takes the processes' samples as they come; an interval is complete when every
-process has gone past it.
+Samples are processed as they arrive. An interval is complete once every worker has moved past it.
 """
 
 from __future__ import annotations
@@ -21,39 +20,39 @@ from kvctl.bench.samples import Finished, Message, Sample, microseconds
 
 OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 LIVE_S = 1.0
-"""What the display shows is of the last second."""
+"""The window over which the live display computes throughput and latency."""
 
 
 @dataclass
 class KindResult:
-    """One kind of operation, or all of them."""
+    """The results for one kind of operation, or for all kinds together."""
 
     latency: Latency = field(default_factory=Latency)
-    """From the intended start, or in a closed loop from the actual one; also of operations that failed."""
+    """The time from the scheduled start (in a closed loop, the actual start), including failed operations."""
     service: Latency = field(default_factory=Latency)
-    """From the actual start, in an open loop."""
+    """The time from the actual start. It is recorded only in an open loop."""
     ended: int = 0
     ended_in_time: int = 0
-    """Before the measured time was over."""
+    """The number of operations that completed before the end of the measurement."""
     succeeded_in_time: int = 0
     errors: Counter[str] = field(default_factory=Counter)
-    """By reason."""
+    """The number of failed operations, by reason."""
     absent: int = 0
     left_over: int = 0
-    """Due, and not started before the end; what they had waited is in `latency`."""
+    """The number of scheduled operations that never started. Their time in the queue is in `latency`."""
 
     @property
     def unknown(self) -> int:
-        """Writes of which nobody knows whether they took effect."""
+        """The number of writes with an unknown outcome."""
         return self.errors[OUTCOME_UNKNOWN]
 
     @property
     def failed(self) -> int:
-        """The other failures."""
+        """The number of failed operations, excluding those with an unknown outcome."""
         return self.errors.total() - self.unknown
 
     def add(self, other: KindResult) -> None:
-        """Add another kind."""
+        """Merge another result into this one."""
         self.latency.add(other.latency)
         self.service.add(other.service)
         self.ended += other.ended
@@ -65,20 +64,20 @@ class KindResult:
 
 
 class Live(NamedTuple):
-    """The last moments, for a display."""
+    """The current throughput and latency, for the progress bar."""
 
     ended: int
-    """Since the beginning."""
+    """The number of operations completed since the measurement began."""
     per_second: float
     p50_ms: float
-    """Not a number, where nothing ended."""
+    """The median latency, or NaN if no operation completed recently."""
     p99_ms: float
     errors: int
-    """Since the beginning."""
+    """The number of errors since the measurement began."""
 
 
-class Moment(NamedTuple):
-    """One interval of the time line."""
+class IntervalResult(NamedTuple):
+    """The results of one interval of the timeline."""
 
     at_s: float
     per_second: float
@@ -94,30 +93,31 @@ class _Interval:
 
 
 class Recorder:
-    """Takes samples."""
+    """Collects the samples of all workers during the measurement."""
 
     def __init__(self, plan: Plan, hdr_log: HdrLog | None = None) -> None:
         self.plan = plan
         self._hdr_log = hdr_log
         self.kinds = {kind: KindResult() for kind in KINDS if kind in plan.mix}
-        """Latencies are complete when all processes have finished."""
+        """The results by kind of operation. Latencies are complete only after all workers have finished."""
         self.finished: list[Finished] = []
-        self.timeline: list[Moment] = []
-        self.began_unix_s = self._began = 0.0
+        self.timeline: list[IntervalResult] = []
+        self.began_unix_s = 0.0
+        self._began = 0.0
         self._intervals: dict[int, _Interval] = {}
         self._closed = 0
         self._positions = dict.fromkeys(range(plan.processes), 0)
         self._recent: deque[tuple[float, array[int]]] = deque()
 
     def begin(self, at_unix_s: float) -> None:
-        """The measured time begins."""
+        """Record the start time of the measurement."""
         self.began_unix_s = at_unix_s
         self._began = time.monotonic()
         if self._hdr_log is not None:
             self._hdr_log.begin(at_unix_s)
 
     def on_message(self, process: int, message: Message) -> None:
-        """What a process says."""
+        """Handle a message from the worker with index `process`."""
         if isinstance(message, Sample):
             self._on_sample(process, message)
         elif isinstance(message, Finished):
@@ -126,17 +126,17 @@ class Recorder:
     def _on_sample(self, process: int, sample: Sample) -> None:
         number = self._interval(sample.interval)
         interval = self._intervals.setdefault(number, _Interval())
-        for kind, noted in sample.kinds.items():
+        for kind, kind_sample in sample.kinds.items():
             result = self.kinds[kind]
-            latencies = microseconds(noted.latencies_us)
-            errors = sum(noted.errors.values())
+            latencies = microseconds(kind_sample.latencies_us)
+            errors = sum(kind_sample.errors.values())
             succeeded_in_time = (len(latencies) - errors) * sample.in_time
             result.ended += len(latencies)
             result.ended_in_time += len(latencies) * sample.in_time
             result.succeeded_in_time += succeeded_in_time
-            result.errors.update(noted.errors)
-            result.absent += noted.absent
-            result.service.record(microseconds(noted.services_us))
+            result.errors.update(kind_sample.errors)
+            result.absent += kind_sample.absent
+            result.service.record(microseconds(kind_sample.services_us))
             interval.by_kind.setdefault(kind, Latency()).record(latencies)
             interval.succeeded_in_time += succeeded_in_time
             interval.errors += errors
@@ -155,7 +155,7 @@ class Recorder:
         self._close_before(min(self._positions.values(), default=max(self._intervals) + 1))
 
     def _interval(self, number: int) -> int:
-        """What ended after the measured time belongs to its last interval."""
+        """Clamp an interval number, so that operations that complete after the end count in the last one."""
         duration_s = self.plan.duration_s
         interval_s = self.plan.interval_s
         return (
@@ -165,12 +165,12 @@ class Recorder:
         )
 
     def _close_before(self, number: int) -> None:
-        """No process will add to earlier intervals."""
+        """Finalize all intervals before `number`, to which no worker will add any more samples."""
         for closed in range(self._closed, number):
             interval = self._intervals.pop(closed, _Interval())
             start_s = closed * self.plan.interval_s
             length_s = min(self.plan.interval_s, self.plan.duration_s - start_s)
-            if not self._positions:  # the last one, which operations or Ctrl-C may have ended
+            if not self._positions:  # --operations or Ctrl-C may have shortened the last interval.
                 length_s = max(1e-3, min(length_s, self.measured_s - start_s))
             if self._hdr_log is not None:
                 self._hdr_log.write(start_s, length_s, interval.by_kind)
@@ -179,11 +179,11 @@ class Recorder:
                 total.add(latency)
                 self.kinds[kind].latency.add(latency)
             per_second = interval.succeeded_in_time / length_s
-            self.timeline.append(Moment(start_s, per_second, interval.errors, total.summary()))
+            self.timeline.append(IntervalResult(start_s, per_second, interval.errors, total.summary()))
         self._closed = max(self._closed, number)
 
     def live(self) -> Live:
-        """The last second."""
+        """Return the throughput and latency of the last LIVE_S seconds."""
         now = time.monotonic()
         while self._recent and self._recent[0][0] < now - LIVE_S:
             self._recent.popleft()
@@ -203,11 +203,11 @@ class Recorder:
 
     @property
     def measured_s(self) -> float:
-        """The measured time: as planned, or until the last operation where their number or Ctrl-C ended it."""
+        """The planned duration, or the actual one if --operations or Ctrl-C ended the run."""
         return min(self.plan.duration_s, max((finished.ended_s for finished in self.finished), default=0.0))
 
     def total(self) -> KindResult:
-        """All kinds together."""
+        """Return the combined results of all kinds of operations."""
         total = KindResult()
         for result in self.kinds.values():
             total.add(result)

@@ -1,6 +1,6 @@
-"""The course of a run: connect, load, warm up, measure, report, clean up.
+"""Runs the phases of a benchmark in order: connect, load, warm up, measure, report and clean up.
 
-Owns the order, and what is shown meanwhile. What the processes do in each phase is `kvctl.bench.worker`.
+This module runs in the parent process. The workers' side of each phase is in `kvctl.bench.worker`.
 """
 
 from __future__ import annotations
@@ -24,9 +24,13 @@ from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
 
 def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
-    """Do it all. Yields the results before it cleans up, if there was a load. Raises the failure of what cannot go on."""
+    """Run the benchmark. If anything was measured, yield the report before cleaning up.
+
+    Raises:
+        CliError: The cluster is unreachable, or a worker failed.
+    """
     if plan.traces:
-        Path(plan.traces).write_bytes(b"")  # its processes append
+        Path(plan.traces).write_bytes(b"")  # Truncate the file, because the workers append to it.
     with _hdr_log(plan, hdr) as log, Processes(plan) as processes:
         with Display() as display:
             display.phase("Connecting", None)
@@ -37,13 +41,13 @@ def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
                     raise
                 raise nobody_answers(plan.endpoints, failure.message, failure.reason) from None
             if plan.load:
-                _keys(plan, processes, display, "Loading")
-            report = _load(plan, processes, display, Recorder(plan, log)) if plan.measures else None
+                _run_key_phase(plan, processes, display, "Loading")
+            report = _measure(plan, processes, display, Recorder(plan, log)) if plan.measures else None
         if report is not None:
             yield report
         if plan.clean:
             with Display() as display:
-                _keys(plan, processes, display, "Cleaning up")
+                _run_key_phase(plan, processes, display, "Cleaning up")
 
 
 def _hdr_log(plan: Plan, path: Path | None) -> closing[HdrLog] | nullcontext[None]:
@@ -52,8 +56,8 @@ def _hdr_log(plan: Plan, path: Path | None) -> closing[HdrLog] | nullcontext[Non
     return closing(HdrLog(path, f"Latencies of kvctl bench: {plan_text(plan)}"))
 
 
-def _keys(plan: Plan, processes: Processes, display: Display, title: str) -> None:
-    """All keys are written, or deleted."""
+def _run_key_phase(plan: Plan, processes: Processes, display: Display, title: str) -> None:
+    """Run a phase that writes or deletes all keys, and show its progress."""
     done = 0
 
     def on_message(_: int, message: Message) -> None:
@@ -65,8 +69,8 @@ def _keys(plan: Plan, processes: Processes, display: Display, title: str) -> Non
     processes.run(on_message, lambda: display.show(done, f"{done:,} of {count_text(plan.keys, 'key')}"))
 
 
-def _load(plan: Plan, processes: Processes, display: Display, recorder: Recorder) -> Report:
-    """The load: first what is not measured, then what is."""
+def _measure(plan: Plan, processes: Processes, display: Display, recorder: Recorder) -> Report:
+    """Run the warm-up and the measurement, and return the report."""
     if plan.warmup_s:
         display.phase("Warming up", plan.warmup_s)
         processes.run(lambda index, message: None, lambda: display.show(None), may_end_early=True)

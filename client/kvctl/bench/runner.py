@@ -1,6 +1,7 @@
-"""The callers: so many tasks that take turns, do operations and note how long they took.
+"""Runs the concurrent callers that perform the benchmark's operations and record their latencies.
 
-Owns the hot path. Its cost adds to every operation, so it looks nothing up twice and makes no objects.
+The caller loop is the hot path. Its cost is added to every operation, so it avoids repeated attribute lookups
+and allocations.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from kvctl.bench.samples import CUT_SHORT, Notes
 from kvctl.bench.schedule import ArrivalSchedule
 
 DRAIN_S_MAX = 1.0
-"""How long Ctrl-C waits for operations under way."""
+"""The time that operations in flight get to complete after Ctrl-C."""
 
 
 class Runner:
-    """Some callers, each with a client, or a session, of its own."""
+    """Runs one caller task for each target, which is a client or a session."""
 
     def __init__(
         self, targets: Sequence[Target], next_kind: Callable[[], str], perform: Mapping[str, Perform]
@@ -26,49 +27,51 @@ class Runner:
         self._targets = targets
         self._next_kind = next_kind
         self._perform = perform
-        self._turns: ArrivalSchedule | None = None
+        self._schedule: ArrivalSchedule | None = None
         self._callers: list[asyncio.Task[None]] = []
 
-    async def run(self, turns: ArrivalSchedule, notes: Notes) -> None:
-        """Take turns until there are no more, and wait for the operations under way. A defect ends it at once."""
-        self._turns = turns
-        self._callers = [asyncio.create_task(self._call(target, turns, notes)) for target in self._targets]
+    async def run(self, schedule: ArrivalSchedule, samples: Notes) -> None:
+        """Run the callers until the schedule is exhausted. An unexpected exception cancels all of them."""
+        self._schedule = schedule
+        self._callers = [
+            asyncio.create_task(self._call(target, schedule, samples)) for target in self._targets
+        ]
         try:
             ended, _ = await asyncio.wait(self._callers, return_when=asyncio.FIRST_EXCEPTION)
         finally:
-            self._cut_short()
+            self._cancel_callers()
         for caller in ended:
             if not caller.cancelled():
                 caller.result()
 
     def stop(self) -> None:
-        """No more turns; what is under way may end within a moment."""
-        if self._turns is not None:
-            self._turns.stop()
-            asyncio.get_running_loop().call_later(DRAIN_S_MAX, self._cut_short)
+        """Start no more operations, and cancel those still in flight after DRAIN_S_MAX seconds."""
+        if self._schedule is not None:
+            self._schedule.stop()
+            asyncio.get_running_loop().call_later(DRAIN_S_MAX, self._cancel_callers)
 
-    def _cut_short(self) -> None:
+    def _cancel_callers(self) -> None:
         for caller in self._callers:
             caller.cancel()
 
-    async def _call(self, target: Target, turns: ArrivalSchedule, notes: Notes) -> None:
+    async def _call(self, target: Target, schedule: ArrivalSchedule, samples: Notes) -> None:
         now = asyncio.get_running_loop().time
-        take = turns.take
+        take = schedule.take
         next_kind = self._next_kind
         perform = self._perform
-        latencies = notes.latencies
-        services = notes.services
-        is_open = turns.is_open
+        latencies = samples.latencies
+        services = samples.services
+        is_open = schedule.is_open
         while (due := await take()) is not None:
             kind = next_kind()
             began = now()
             try:
                 if await perform[kind](target):
-                    notes.absent[kind] += 1
+                    samples.absent[kind] += 1
             except KvError as error:
-                notes.errors[kind][error.reason] += 1
+                samples.errors[kind][error.reason] += 1
             except asyncio.CancelledError:
-                notes.errors[kind][CUT_SHORT] += 1
+                samples.errors[kind][CUT_SHORT] += 1
                 latencies[kind].append(int((now() - due) * 1e6))
                 raise
             ended = now()

@@ -1,7 +1,7 @@
-"""What callers note about each operation, and the messages between the processes of a run.
+"""The buffer for a worker's raw measurements, and the messages that workers send to the parent process.
 
-Owns the hot path's notebook: two appends an operation. Histograms would cost a hundred times as much; the process that shows
-the results makes them, away from the load.
+Recording an operation costs at most two array appends. Updating a histogram would cost about a hundred times
+as much, so the parent process builds the histograms.
 """
 
 from __future__ import annotations
@@ -13,37 +13,37 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 LATENCY_CODE = "Q"
-"""Whole microseconds in an `array`."""
-CUT_SHORT = "CUT_SHORT"
-"""The reason of operations that were under way when Ctrl-C ended the run."""
+"""The `array` type code for latencies, which are whole microseconds."""
+CUT_SHORT = "INTERRUPTED"
+"""The error reason recorded for operations that were cancelled after Ctrl-C."""
 
 
 class KindSample(NamedTuple):
-    """What became of the operations of one kind that ended in a while."""
+    """The operations of one kind that completed since the previous sample."""
 
     latencies_us: bytes
-    """Of each, also of those that failed, from its intended start; the memory of an `array`."""
+    """The bytes of an `array` of latencies from the scheduled start, including failed operations."""
     services_us: bytes
-    """The same from its actual start; empty in a closed loop, where the two are one."""
+    """The bytes of an `array` of latencies from the actual start. It is empty in a closed loop."""
     errors: Mapping[str, int]
-    """By reason."""
+    """The number of failed operations, by reason."""
     absent: int
-    """Reads that found no key."""
+    """The number of reads that found no key."""
 
 
 class Sample(NamedTuple):
-    """What a process noted in a while of the measured time."""
+    """A worker's measurements since its previous sample."""
 
     interval: int
-    """Which of the run's intervals it belongs to, from 0."""
+    """The zero-based number of the interval that the sample belongs to."""
     in_time: bool
-    """Whether it ended before the measured time was over; later come only operations that were under way then."""
+    """False if the sample covers operations that completed after the end of the measurement."""
     kinds: Mapping[str, KindSample]
 
 
 @dataclass
 class Notes:
-    """The notebook."""
+    """Buffers latencies and errors by kind of operation until they are sent to the parent process."""
 
     kinds: Iterable[str]
     latencies: dict[str, array[int]] = field(init=False)
@@ -57,7 +57,7 @@ class Notes:
         self.errors = {kind: Counter() for kind in self.kinds}
 
     def take(self) -> dict[str, KindSample]:
-        """What was noted since the last time; the arrays stay the same objects."""
+        """Return the buffered data and clear the buffer in place, because callers hold references to it."""
         taken = {}
         for kind, latencies in self.latencies.items():
             if latencies:
@@ -72,30 +72,30 @@ class Notes:
 
 
 class Ready(NamedTuple):
-    """The process has ended its phase, and waits for the next one."""
+    """Reports that the worker has completed its phase and is waiting for the next one."""
 
 
 class Progress(NamedTuple):
-    """So many keys were loaded or deleted."""
+    """Reports how many more keys the worker has loaded or deleted."""
 
     keys: int
 
 
 class Finished(NamedTuple):
-    """How a process's measured time went."""
+    """Reports that the worker has completed the measurement."""
 
     ended_s: float
-    """Seconds from the beginning to the end of the measured time, or of the last operation if that came later."""
+    """The seconds from the start to the end of the measurement, or to the last operation if that is later."""
     left_over: Mapping[str, bytes]
-    """Operations that were due and could not be started: by kind, what they had waited, as in `KindSample`."""
+    """The time in the queue of operations that never started, by kind, encoded as in `KindSample`."""
     cpu_share: float
-    """Of one core, in the measured time."""
+    """The fraction of one core that the worker used during the measurement."""
     wakes_late_us: bytes
-    """How late it woke up for turns that callers were waiting for, as in `KindSample`."""
+    """The delays of the worker's own timer wake-ups, encoded as in `KindSample`."""
 
 
 class Failed(NamedTuple):
-    """The process cannot go on. Without a reason it is a defect, and `message` its traceback."""
+    """Reports a fatal error. An empty `reason` means a bug, and `message` is then the traceback."""
 
     reason: str
     message: str
@@ -105,7 +105,7 @@ Message = Ready | Progress | Sample | Finished | Failed
 
 
 def microseconds(data: bytes) -> array[int]:
-    """The `array` whose memory was sent."""
+    """Decode the bytes of a latency array."""
     values: array[int] = array(LATENCY_CODE)
     values.frombytes(data)
     return values

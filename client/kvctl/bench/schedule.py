@@ -1,11 +1,11 @@
-"""When operations begin.
+"""Decides when the benchmark's operations start, in an open or a closed loop.
 
-Open loop: every operation has an intended start, fixed in advance, whatever becomes of those before it. Who takes one late
-takes it with its intended start, from which its latency counts; so a stall shows in every operation that it held up, not only
-in those that were under way (Gil Tene, "How NOT to Measure Latency"; he calls the mistake coordinated omission). Closed loop:
-each caller begins its next operation when its last one ends.
+In an open loop, every operation has a start time that is fixed in advance, and its latency is measured from
+that time even if it starts late. A stall therefore shows up in every operation that it delayed, which avoids
+coordinated omission (Gil Tene, "How NOT to Measure Latency"). In a closed loop, each caller starts its next
+operation when the previous one completes.
 
-Owns turns, no operations. Times are those of the event loop's clock, in seconds.
+All times are in seconds on the event loop's clock.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from typing import ClassVar
 
 
 class ArrivalSchedule(ABC):
-    """Tells callers when to begin."""
+    """Assigns start times to the callers' operations."""
 
     is_open: ClassVar[bool]
-    """Whether turns have a time of their own, so that one may be late."""
+    """True if start times are fixed in advance, so that an operation can start late."""
 
     @abstractmethod
     async def take(self) -> float | None:
-        """Wait for a turn: the moment at which the operation should begin, or should have begun. None: there are no more."""
+        """Wait until the next operation is due. Return its scheduled start, or None if there are no more."""
 
     @abstractmethod
     def stop(self) -> None:
-        """No more turns from now on."""
+        """Stop scheduling operations."""
 
 
 class ClosedLoop(ArrivalSchedule):
-    """A turn for whoever asks, until the time is over or so many were given."""
+    """Starts each operation immediately, until the deadline or the operation limit is reached."""
 
     is_open = False
 
@@ -46,7 +46,6 @@ class ClosedLoop(ArrivalSchedule):
         self._left = math.inf if operations is None else operations
 
     async def take(self) -> float | None:
-        """See `ArrivalSchedule`."""
         now = self._now()
         if now >= self._until or self._left <= 0:
             return None
@@ -54,15 +53,14 @@ class ClosedLoop(ArrivalSchedule):
         return now
 
     def stop(self) -> None:
-        """See `ArrivalSchedule`."""
         self._until = -math.inf
 
 
 class OpenLoop(ArrivalSchedule):
-    """Turns at the times of `arrivals`, in their order.
+    """Starts operations at the times in `arrivals`, in order.
 
-    Invariant: a turn whose time has come goes to a caller at once, or, while all are busy, to the first that is free again;
-    only the end leaves turns over, and those are known.
+    Invariant: an operation that is due goes to an idle caller at once, or else to the first caller that
+    becomes idle. Operations remain unstarted only when the run ends, and `unstarted` reports them.
     """
 
     is_open = True
@@ -70,7 +68,7 @@ class OpenLoop(ArrivalSchedule):
     def __init__(
         self, loop: asyncio.AbstractEventLoop, arrivals: Iterator[float], until: float = math.inf
     ) -> None:
-        """Arrivals from `until` on do not count; neither begins anything after it."""
+        """Create the schedule. It ignores arrivals from `until` on and starts nothing after that time."""
         self._loop = loop
         self._arrivals = arrivals
         self._until = until
@@ -78,61 +76,62 @@ class OpenLoop(ArrivalSchedule):
         self._idle: deque[asyncio.Future[float | None]] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self.wakes_late_s = array("d")
-        """How late this process woke up for turns that callers were waiting for: its own fault, not the cluster's."""
+        """The delays of the timer wake-ups. They are caused by this process, not by the cluster."""
 
     async def take(self) -> float | None:
-        """See `ArrivalSchedule`."""
         now = self._loop.time()
         due = self._due
         if due >= self._until or now >= self._until:
             return None
-        if due <= now:  # all were busy when it came
+        if due <= now:  # All callers were busy when the operation became due.
             self._due = next(self._arrivals, math.inf)
             return due
-        turn: asyncio.Future[float | None] = self._loop.create_future()
-        self._idle.append(turn)
+        waiter: asyncio.Future[float | None] = self._loop.create_future()
+        self._idle.append(waiter)
         if self._timer is None:
             self._timer = self._loop.call_at(due, self._wake)
-        return await turn
+        return await waiter
 
     def _wake(self) -> None:
-        """Give what is due to those who wait."""
+        """Assign the operations that are due to idle callers."""
         now = self._loop.time()
         idle = self._idle
-        if self._due <= now:  # else a caller that was just done has taken it
+        if self._due <= now:  # Otherwise a caller that just became free has already taken the operation.
             self.wakes_late_s.append(now - self._due)
         while idle and self._due <= now and self._due < self._until:
-            turn = idle.popleft()
-            if not turn.done():
-                turn.set_result(self._due)
+            waiter = idle.popleft()
+            if not waiter.done():
+                waiter.set_result(self._due)
                 self._due = next(self._arrivals, math.inf)
         if self._due >= self._until:
-            self._dismiss()
+            self._release_idle()
         self._timer = self._loop.call_at(self._due, self._wake) if idle else None
 
-    def _dismiss(self) -> None:
+    def _release_idle(self) -> None:
         while self._idle:
-            turn = self._idle.popleft()
-            if not turn.done():
-                turn.set_result(None)
+            waiter = self._idle.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
 
     def stop(self) -> None:
-        """See `ArrivalSchedule`."""
         self._until = min(self._until, self._loop.time())
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._dismiss()
+        self._release_idle()
 
     def left_over(self) -> Iterator[float]:
-        """The seconds that each turn which nobody took had waited at the end; to be asked once, when all callers have gone."""
+        """Yield the seconds that each unstarted operation had waited when the run ended.
+
+        This consumes the arrivals, so call it only once, after all callers have exited.
+        """
         while self._due < self._until:
             yield self._until - self._due
             self._due = next(self._arrivals, math.inf)
 
 
 def even(begin: float, rate: float, index: int = 0, processes: int = 1) -> Iterator[float]:
-    """Arrivals at equal distances; those of several processes interleave."""
+    """Yield evenly spaced arrival times. The arrivals of several workers interleave."""
     number = index
     while True:
         yield begin + number / rate
@@ -140,7 +139,7 @@ def even(begin: float, rate: float, index: int = 0, processes: int = 1) -> Itera
 
 
 def poisson(begin: float, rate: float, rng: random.Random) -> Iterator[float]:
-    """Arrivals of many who know nothing of each other: exponential gaps. Those of several processes add up to the same."""
+    """Yield the arrival times of a Poisson process. Several of them add up to a Poisson process again."""
     at = begin
     gap = rng.expovariate
     while True:

@@ -1,7 +1,8 @@
-"""Client spans of some operations, as OTLP JSON lines: to see where a slow one spent its time.
+"""Traces a sample of the benchmark's operations and writes the client spans as OTLP JSON lines.
 
-Owns the choice of operations. Nodes follow it (W3C Trace Context), so that a trace that begins here has their spans, too, where
-they keep any. Spans leave in batches from a thread of their own, and are dropped when that cannot keep up.
+The sampling decision propagates to the nodes through W3C Trace Context, so nodes with tracing enabled add
+their spans to the same traces. A background thread exports spans in batches, and spans are dropped if it
+cannot keep up.
 """
 
 from __future__ import annotations
@@ -20,49 +21,47 @@ from opentelemetry.trace import get_current_span
 from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.bench.plan import Plan
 
-SPANS_WAITING_MAX = 8_192
+SPAN_QUEUE_SIZE_MAX = 8_192
 _DROPPED = SamplingResult(Decision.DROP)
 _SAMPLED = SamplingResult(Decision.RECORD_AND_SAMPLE)
 
 
-class _Share(Sampler):
-    """A share of the operations, once there is something to measure; a part of an operation goes with the whole."""
+class _RatioSampler(Sampler):
+    """Samples a fraction of the operations while it is enabled. Child spans follow their parent."""
 
     def __init__(self, ratio: float, rng: random.Random) -> None:
-        self.is_on = False
+        self.is_enabled = False
         self._ratio = ratio
         self._random = rng.random
 
     def should_sample(
         self, parent_context: Context | None, trace_id: int, name: str, *_: Any, **__: Any
     ) -> SamplingResult:
-        """See `Sampler`."""
         parent = get_current_span(parent_context).get_span_context()
         if parent.is_valid:
             return _SAMPLED if parent.trace_flags.sampled else _DROPPED
-        return _SAMPLED if self.is_on and self._random() < self._ratio else _DROPPED
+        return _SAMPLED if self.is_enabled and self._random() < self._ratio else _DROPPED
 
     def get_description(self) -> str:
-        """See `Sampler`."""
         return f"{self._ratio:g} of the operations"
 
 
 class Traces:
-    """The spans of one process of a run; several may have the same file."""
+    """The tracer provider of one worker. Several workers may append to the same file."""
 
     def __init__(self, plan: Plan, index: int) -> None:
-        """Raises OSError if the file cannot be opened."""
-        self._sampler = _Share(plan.sample_ratio, random.Random(f"{plan.seed}/{index}/traces"))
+        """Set up tracing. Raise OSError if the span file cannot be opened."""
+        self._sampler = _RatioSampler(plan.sample_ratio, random.Random(f"{plan.seed}/{index}/traces"))
         identity = {"service.name": "kvctl bench", "service.instance.id": str(index)}
         self.provider = TracerProvider(self._sampler, Resource.create(identity), shutdown_on_exit=False)
         exporter = JsonLinesExporter(Path(plan.traces))
-        self.provider.add_span_processor(BatchSpanProcessor(exporter, SPANS_WAITING_MAX))
+        self.provider.add_span_processor(BatchSpanProcessor(exporter, SPAN_QUEUE_SIZE_MAX))
 
     def begin(self) -> None:
-        """What begins from now on may be chosen."""
-        self._sampler.is_on = True
+        """Start sampling operations."""
+        self._sampler.is_enabled = True
 
     def end(self) -> None:
-        """Write what is waiting. Blocks."""
-        self._sampler.is_on = False
+        """Stop sampling, and block until the pending spans are written."""
+        self._sampler.is_enabled = False
         self.provider.shutdown()

@@ -1,7 +1,7 @@
-"""One process of a run: connects, loads its keys, warms up, measures, and deletes its keys, phase by phase as it is told.
+"""A benchmark worker process, which connects, loads its keys, warms up, measures and deletes its keys.
 
-Owns the phases and its clients. It is told when to begin the next phase, so that all processes begin together, and sends what
-it notes several times a second. When its starter is gone, so is it.
+The parent process starts each phase, so that all workers begin at the same time. A worker sends its samples
+several times per second, and exits when the parent's pipe closes.
 """
 
 from __future__ import annotations
@@ -34,27 +34,27 @@ from kvctl.cli.interrupts import TERMINATION_SIGNALS
 if TYPE_CHECKING:
     from kvctl.bench.traces import Traces
 
-DoBatch: TypeAlias = Callable[[AsyncClient, Sequence[int]], Awaitable[None]]
-FLUSHES_A_SECOND = 4
-"""Often enough for a display, and so little at a time that the pipe takes it at once: a full one would stall the load."""
+ProcessBatch: TypeAlias = Callable[[AsyncClient, Sequence[int]], Awaitable[None]]
+FLUSHES_PER_SECOND = 4
+"""Frequent flushes keep the display current and the messages small. A full pipe would stall the load."""
 BATCH_KEYS_MAX = 100
 BATCH_BYTES_MAX = 256 * 1024
-BATCHES_UNDER_WAY = 4
+BATCHES_IN_FLIGHT = 4
 BATCH_TIMEOUT_S = 30.0
 
 
 class Go(NamedTuple):
-    """Begin the next phase at this moment of the monotonic clock, which all processes of a machine share."""
+    """Starts the next phase at time `at` on the monotonic clock, which all local processes share."""
 
     at: float
 
 
 class Stop(NamedTuple):
-    """End the present phase early."""
+    """Ends the current phase early."""
 
 
 class Worker:
-    """The process, told what to do by `Go` and `Stop`."""
+    """Runs one process's share of the benchmark, controlled by `Go` and `Stop` messages."""
 
     def __init__(self, plan: Plan, index: int, send: Callable[[Message], None]) -> None:
         self.plan = plan
@@ -65,12 +65,12 @@ class Worker:
         self._runner: Runner | None = None
         self._traces: Traces | None = None
         if plan.traces:
-            from kvctl.bench.traces import Traces  # OpenTelemetry's SDK takes a while to load
+            from kvctl.bench.traces import Traces  # The OpenTelemetry SDK is slow to import.
 
             self._traces = Traces(plan, index)
 
     def on_order(self, order: Go | Stop) -> None:
-        """Something that the starter says."""
+        """Handle a message from the parent process."""
         if isinstance(order, Go):
             self._orders.put_nowait(order)
             return
@@ -79,7 +79,7 @@ class Worker:
             self._runner.stop()
 
     async def run(self) -> None:
-        """All phases."""
+        """Run all phases of the plan."""
         plan = self.plan
         async with self._connected() as clients:
             if plan.load:
@@ -89,7 +89,9 @@ class Worker:
                 workload = Workload(plan, self.index)
                 operations = Operations(plan, workload)
                 self._runner = Runner(self._targets(clients), workload.kind, operations.by_kind)
-                gc.freeze()  # what is there now stays; looking through it again and again would show in the tail
+                # Exclude long-lived objects from garbage collection, whose pauses would inflate the tail
+                # latency.
+                gc.freeze()
                 if plan.warmup_s:
                     await self._warm_up(await self._begin(), self._runner)
                 begin = await self._begin()
@@ -104,7 +106,7 @@ class Worker:
             self._send(Ready())
 
     async def _begin(self) -> float:
-        """Wait for the phase's beginning, with all other processes; the moment."""
+        """Report readiness, wait until the next phase starts, and return its start time."""
         self._send(Ready())
         at = (await self._orders.get()).at
         await asyncio.sleep(at - asyncio.get_running_loop().time())
@@ -120,15 +122,17 @@ class Worker:
             yield [await stack.enter_async_context(client) for client in clients]
 
     def _targets(self, clients: Sequence[AsyncClient]) -> list[Target]:
-        """A client for each caller, or a session: what it reads is what it has seen, not what others have."""
-        mine = [clients[number % len(clients)] for number in range(self.plan.callers_of(self.index))]
+        """Return a client for each caller, or a separate session if reads use session consistency."""
+        assigned = [clients[number % len(clients)] for number in range(self.plan.callers_of(self.index))]
         return (
-            [client.session() for client in mine] if self.plan.read_consistency == "session" else list(mine)
+            [client.session() for client in assigned]
+            if self.plan.read_consistency == "session"
+            else list(assigned)
         )
 
-    # The load.
+    # Warm-up and measurement.
 
-    def _turns(self, begin: float, until: float, operations: int | None) -> ArrivalSchedule:
+    def _schedule(self, begin: float, until: float, operations: int | None) -> ArrivalSchedule:
         plan = self.plan
         loop = asyncio.get_running_loop()
         if plan.rate is None:
@@ -143,19 +147,19 @@ class Worker:
         return OpenLoop(loop, itertools.islice(arrivals, operations), until)
 
     async def _warm_up(self, begin: float, runner: Runner) -> None:
-        await runner.run(self._turns(begin, begin + self.plan.warmup_s, None), Notes(self.plan.mix))
+        await runner.run(self._schedule(begin, begin + self.plan.warmup_s, None), Notes(self.plan.mix))
 
     async def _measure(self, begin: float, runner: Runner, workload: Workload) -> None:
         plan = self.plan
         loop = asyncio.get_running_loop()
         until = begin + plan.duration_s
-        notes = Notes(plan.mix)
-        turns = self._turns(begin, until, plan.operations_of(self.index))
-        flushes = _Flushes(begin, plan.interval_s, until, notes, self._send)
+        samples = Notes(plan.mix)
+        schedule = self._schedule(begin, until, plan.operations_of(self.index))
+        flushes = _Flushes(begin, plan.interval_s, until, samples, self._send)
         cpu_began = time.process_time()
         if self._traces is not None:
             self._traces.begin()
-        await runner.run(turns, notes)
+        await runner.run(schedule, samples)
         cpu_s = time.process_time() - cpu_began
         ended_s = loop.time() - begin
         flushes.end()
@@ -163,33 +167,34 @@ class Worker:
             self._traces.end()
         left_over: dict[str, array[int]] = {}
         late: array[int] = array(LATENCY_CODE)
-        if isinstance(turns, OpenLoop):
-            for waited_s in turns.left_over():
+        if isinstance(schedule, OpenLoop):
+            for waited_s in schedule.left_over():
                 left_over.setdefault(workload.kind(), array(LATENCY_CODE)).append(int(waited_s * 1e6))
-            late.extend(int(seconds * 1e6) for seconds in turns.wakes_late_s)
+            late.extend(int(seconds * 1e6) for seconds in schedule.wakes_late_s)
         waited = {kind: values.tobytes() for kind, values in left_over.items()}
-        was_cut = self._stopped or plan.operations is not None
-        measured_s = (
-            ended_s if was_cut else max(ended_s, plan.duration_s)
-        )  # the last operation may have been due long before
+        ends_with_last_operation = self._stopped or plan.operations is not None
+        # At a low rate, the last operation of a timed run may complete long before the planned end.
+        measured_s = ended_s if ends_with_last_operation else max(ended_s, plan.duration_s)
         self._send(Finished(measured_s, waited, cpu_s / max(ended_s, 1e-9), late.tobytes()))
 
-    # Loading and deleting.
+    # Loading and deleting keys.
 
-    async def _batches(self, clients: Sequence[AsyncClient], do: DoBatch) -> None:
-        """Do something with all keys of this process, some batches at a time. The first error ends it."""
+    async def _batches(self, clients: Sequence[AsyncClient], process_batch: ProcessBatch) -> None:
+        """Call `process_batch` for all of this worker's keys, a few batches at a time."""
         numbers = self.plan.keys_of(self.index)
         size = min(BATCH_KEYS_MAX, max(1, BATCH_BYTES_MAX // max(1, self.plan.value_size_bytes_max)))
         batches = iter([numbers[at : at + size] for at in range(0, len(numbers), size)])
 
-        async def lane(client: AsyncClient) -> None:
+        async def run_batches(client: AsyncClient) -> None:
             for batch in batches:
                 if self._stopped:
                     return
-                await do(client, batch)
+                await process_batch(client, batch)
                 self._send(Progress(len(batch)))
 
-        await asyncio.gather(*(lane(clients[number % len(clients)]) for number in range(BATCHES_UNDER_WAY)))
+        await asyncio.gather(
+            *(run_batches(clients[number % len(clients)]) for number in range(BATCHES_IN_FLIGHT))
+        )
 
     async def _load(self, client: AsyncClient, numbers: Sequence[int]) -> None:
         plan = self.plan
@@ -210,35 +215,38 @@ class Worker:
 
 
 class _Flushes:
-    """Sends what was noted: several times in each interval, and when the measured time is over."""
+    """Sends the buffered samples several times per interval, and at the end of the measurement."""
 
     def __init__(
-        self, begin: float, interval_s: float, until: float, notes: Notes, send: Callable[[Message], None]
+        self, begin: float, interval_s: float, until: float, samples: Notes, send: Callable[[Message], None]
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._until = until
-        self._notes = notes
+        self._samples = samples
         self._send = send
-        self._moments = flush_moments(begin, interval_s, until)
+        self._flush_times = flush_moments(begin, interval_s, until)
         self._wait()
 
     def _wait(self) -> None:
-        self._at, self._interval = next(self._moments)
+        self._at, self._interval = next(self._flush_times)
         self._timer = self._loop.call_at(self._at, self._flush)
 
     def _flush(self) -> None:
-        self._send(Sample(self._interval, self._at <= self._until, self._notes.take()))
+        self._send(Sample(self._interval, self._at <= self._until, self._samples.take()))
         self._wait()
 
     def end(self) -> None:
-        """Send the rest."""
+        """Cancel the timer and send the remaining samples."""
         self._timer.cancel()
-        self._send(Sample(self._interval, self._loop.time() <= self._until, self._notes.take()))
+        self._send(Sample(self._interval, self._loop.time() <= self._until, self._samples.take()))
 
 
 def flush_moments(begin: float, interval_s: float, until: float) -> Iterator[tuple[float, int]]:
-    """When to send, and the interval that ends then or later: the ends of equal parts of intervals, and `until`."""
-    parts = max(1, math.ceil(interval_s * FLUSHES_A_SECOND))
+    """Yield the time of each flush with the number of its interval.
+
+    Flushes divide each interval into equal parts, and there is an extra flush at `until`.
+    """
+    parts = max(1, math.ceil(interval_s * FLUSHES_PER_SECOND))
     before = begin
     for number in itertools.count():
         at = begin + (number + 1) * interval_s / parts
@@ -255,37 +263,38 @@ def _raise_first(results: Sequence[object]) -> None:
             raise result
 
 
-def work(plan: Plan, index: int, starter: Connection) -> None:
-    """The process's whole life."""
-    for number in TERMINATION_SIGNALS:  # The parent receives these too, and stops its workers in order.
+def work(plan: Plan, index: int, parent: Connection) -> None:
+    """Run a worker process, and report any failure to the parent."""
+    # The parent also receives these signals, and stops its workers gracefully.
+    for number in TERMINATION_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     try:
         with asyncio.Runner(loop_factory=precise_loop) as runner:
-            runner.run(_live(Worker(plan, index, starter.send), starter))
+            runner.run(_run_worker(Worker(plan, index, parent.send), parent))
     except (asyncio.CancelledError, BrokenPipeError):
-        pass  # the starter has gone, and with it whoever wanted to know
+        pass  # The parent has exited, so the error cannot be reported.
     except KvError as error:
         key = "" if error.key is None else f"key '{error.key.decode(errors='backslashreplace')}': "
-        starter.send(Failed(error.reason, key + error.message))
+        parent.send(Failed(error.reason, key + error.message))
     except BaseException:
-        starter.send(Failed("", traceback.format_exc()))
+        parent.send(Failed("", traceback.format_exc()))
 
 
-async def _live(worker: Worker, starter: Connection[Any, Any]) -> None:
-    """Run, and listen to the starter; cancelled when it is gone."""
+async def _run_worker(worker: Worker, parent: Connection[Any, Any]) -> None:
+    """Run the worker while receiving the parent's messages. Cancel it when the pipe closes."""
     loop = asyncio.get_running_loop()
-    life = asyncio.current_task()
-    assert life is not None
+    task = asyncio.current_task()
+    assert task is not None
 
     def listen() -> None:
         try:
-            worker.on_order(starter.recv())
+            worker.on_order(parent.recv())
         except EOFError:
-            loop.remove_reader(starter.fileno())
-            life.cancel()
+            loop.remove_reader(parent.fileno())
+            task.cancel()
 
-    loop.add_reader(starter.fileno(), listen)
+    loop.add_reader(parent.fileno(), listen)
     try:
         await worker.run()
     finally:
-        loop.remove_reader(starter.fileno())
+        loop.remove_reader(parent.fileno())

@@ -65,7 +65,11 @@ class Program(TyperGroup):
             raise
 
     def _nearest(self, name: str) -> str:
-        groups = {group: list(getattr(command, "commands", ())) for group, command in self.commands.items()}
+        groups = {
+            group: list(getattr(command, "commands", ()))
+            for group, command in self.commands.items()
+            if not command.hidden
+        }
         if inside := [f"{group} {name}" for group, names in groups.items() if name in names]:
             return " or ".join(inside)
         return next(iter(difflib.get_close_matches(name, self.commands, 1)), "")

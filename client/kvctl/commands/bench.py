@@ -1,7 +1,4 @@
-"""`kvctl bench`: the command around `kvctl.bench`.
-
-Owns the options, what contradicts what, and the order of a run: connect, load, warm up, measure, report, clean up.
-"""
+"""The `kvctl bench` command, which turns its options into a `Plan` and runs it with `kvctl.bench.run`."""
 
 from __future__ import annotations
 
@@ -28,10 +25,10 @@ from kvctl.cli.options import (
 )
 from kvctl.cli.output import Notice, Result
 
-CALLERS = 64
-"""Of a closed loop, where nothing is said."""
-UNDER_WAY_MAX = 1_024
-"""Of an open loop, where nothing is said."""
+CLOSED_LOOP_CONCURRENCY = 64
+"""The default --concurrency of a closed loop."""
+OPEN_LOOP_CONCURRENCY = 1_024
+"""The default --concurrency of an open loop."""
 KEYS = 10_000
 PREFIX = "bench/"
 SAMPLE_RATIO = 0.01
@@ -39,14 +36,14 @@ KEYS_MAX = 100_000_000
 
 
 class Arrivals(StrEnum):
-    """--arrivals"""
+    """The values of --arrivals."""
 
     POISSON = "poisson"
     EVEN = "even"
 
 
 class Distribution(StrEnum):
-    """--distribution"""
+    """The values of --distribution."""
 
     UNIFORM = "uniform"
     ZIPF = "zipf"
@@ -54,10 +51,10 @@ class Distribution(StrEnum):
     HOTSPOT = "hotspot"
 
 
-LOAD = "The load"
+LOAD = "Load"
 WORK = "Keys and values"
-LEVELS = "Consistency"
-GENERATOR = "The load generator"
+CONSISTENCY = "Consistency"
+GENERATOR = "Load generator"
 RESULTS = "Results"
 
 
@@ -72,7 +69,7 @@ def bench(
             max=1_000_000,
             metavar="N",
             rich_help_panel=LOAD,
-            help="Open loop: so many operations are due each second, whatever becomes of them.",
+            help="Start N operations per second, even if earlier ones have not completed (open loop).",
         ),
     ] = None,
     concurrency: Annotated[
@@ -83,16 +80,24 @@ def bench(
             max=100_000,
             metavar="N",
             rich_help_panel=LOAD,
-            help="Closed loop: so many callers (default: 64). With --rate: at most so many operations at once (1024).",
+            help="Number of concurrent callers (default: 64). "
+            "With --rate, the maximum number of operations in flight (default: 1024).",
         ),
     ] = None,
     arrivals: Annotated[
         Arrivals,
-        typer.Option("--arrivals", help="The gaps between operations, with --rate.", rich_help_panel=LOAD),
+        typer.Option(
+            "--arrivals", help="How operations are spaced in time with --rate.", rich_help_panel=LOAD
+        ),
     ] = Arrivals.POISSON,
     duration: Annotated[
         str | None,
-        typer.Option("--duration", metavar="TIME", help="10s (default), 500ms, 2min.", rich_help_panel=LOAD),
+        typer.Option(
+            "--duration",
+            metavar="TIME",
+            help="How long to measure, such as 500ms or 2min (default: 10s).",
+            rich_help_panel=LOAD,
+        ),
     ] = None,
     operations: Annotated[
         int | None,
@@ -100,14 +105,17 @@ def bench(
             "--operations",
             min=0,
             metavar="N",
-            help="Instead of --duration; 0: no load.",
+            help="Stop after N operations instead of after --duration. With 0, only load or delete the keys.",
             rich_help_panel=LOAD,
         ),
     ] = None,
     warmup: Annotated[
         str,
         typer.Option(
-            "--warmup", metavar="TIME", help="The same load before, not measured.", rich_help_panel=LOAD
+            "--warmup",
+            metavar="TIME",
+            help="How long to run the load before measuring.",
+            rich_help_panel=LOAD,
         ),
     ] = "1s",
     mix: Annotated[
@@ -115,49 +123,58 @@ def bench(
         typer.Option(
             "--mix",
             metavar="KIND=SHARE,...",
-            help="Kinds: read, write, delete, cas, txn, range.",
+            help="Relative shares of the operations read, write, delete, cas, txn and range.",
             rich_help_panel=LOAD,
         ),
     ] = "read=90,write=10",
     keys: Annotated[
-        int, typer.Option("--keys", min=1, max=KEYS_MAX, help="Their number.", rich_help_panel=WORK)
+        int,
+        typer.Option("--keys", min=1, max=KEYS_MAX, help="Number of distinct keys.", rich_help_panel=WORK),
     ] = KEYS,
     distribution: Annotated[
         Distribution,
-        typer.Option("--distribution", help="Which key an operation takes.", rich_help_panel=WORK),
+        typer.Option("--distribution", help="How operations choose their keys.", rich_help_panel=WORK),
     ] = Distribution.UNIFORM,
     zipf_theta: Annotated[
         float,
         typer.Option(
             "--zipf-theta",
-            help="Of zipf and latest: near 0 all keys alike, near 1 few get most.",
+            help="Skew of zipf and latest, from near 0 (uniform) to near 1 (a few hot keys).",
             rich_help_panel=WORK,
         ),
     ] = 0.99,
     value_size: Annotated[
         str,
         typer.Option(
-            "--value-size", metavar="BYTES", help="100, or 64-4096: evenly in between.", rich_help_panel=WORK
+            "--value-size",
+            metavar="BYTES",
+            help="Size of the values, or a range such as 64-4096 to choose from uniformly.",
+            rich_help_panel=WORK,
         ),
     ] = "100",
     prefix: Annotated[
-        str, typer.Option("--prefix", help="Of all keys; no others are touched.", rich_help_panel=WORK)
+        str,
+        typer.Option(
+            "--prefix",
+            help="Prefix of the benchmark's keys. No other keys are touched.",
+            rich_help_panel=WORK,
+        ),
     ] = PREFIX,
     load: Annotated[
-        bool, typer.Option("--load/--no-load", help="Write all keys first.", rich_help_panel=WORK)
+        bool, typer.Option("--load/--no-load", help="Write every key before the run.", rich_help_panel=WORK)
     ] = True,
     clean: Annotated[
-        bool, typer.Option("--clean", help="Delete all keys afterwards.", rich_help_panel=WORK)
+        bool, typer.Option("--clean", help="Delete the benchmark's keys after the run.", rich_help_panel=WORK)
     ] = False,
     seed: Annotated[
         int,
-        typer.Option(
-            "--seed", help="The same seed: the same operations, keys and values.", rich_help_panel=WORK
-        ),
+        typer.Option("--seed", help="Random seed for the operations, keys and values.", rich_help_panel=WORK),
     ] = 1,
     read_consistency: Annotated[
         ReadConsistency,
-        typer.Option("--read-consistency", help="What reads and ranges demand.", rich_help_panel=LEVELS),
+        typer.Option(
+            "--read-consistency", help="Consistency of reads and ranges.", rich_help_panel=CONSISTENCY
+        ),
     ] = ReadConsistency.STRONG,
     max_staleness: Annotated[
         float | None,
@@ -165,22 +182,33 @@ def bench(
             "--max-staleness",
             min=0.001,
             metavar="SECONDS",
-            help="Of bounded reads (default: 1).",
-            rich_help_panel=LEVELS,
+            help="Maximum staleness of bounded reads (default: 1).",
+            rich_help_panel=CONSISTENCY,
         ),
     ] = None,
     write_consistency: Annotated[
         WriteConsistency,
-        typer.Option("--write-consistency", help="What writes and deletes demand.", rich_help_panel=LEVELS),
+        typer.Option(
+            "--write-consistency", help="Consistency of writes and deletes.", rich_help_panel=CONSISTENCY
+        ),
     ] = WriteConsistency.STRONG,
     acks: Annotated[
         int | None,
-        typer.Option("--acks", min=1, help="Of eventual writes (default: 1).", rich_help_panel=LEVELS),
+        typer.Option(
+            "--acks",
+            min=1,
+            help="Number of replicas that must acknowledge an eventual write (default: 1).",
+            rich_help_panel=CONSISTENCY,
+        ),
     ] = None,
     processes: Annotated[
         int,
         typer.Option(
-            "--processes", min=1, max=256, help="One of them fills one core.", rich_help_panel=GENERATOR
+            "--processes",
+            min=1,
+            max=256,
+            help="Number of worker processes. Each can use one CPU core.",
+            rich_help_panel=GENERATOR,
         ),
     ] = 1,
     clients: Annotated[
@@ -189,32 +217,38 @@ def bench(
             "--clients",
             min=1,
             max=256,
-            help="SDK clients a process, each with connections.",
+            help="Number of SDK clients per process, each with its own connections.",
             rich_help_panel=GENERATOR,
         ),
     ] = 1,
     transport: Annotated[
-        Transport, typer.Option("--transport", help="What carries gRPC.", rich_help_panel=GENERATOR)
+        Transport,
+        typer.Option("--transport", help="gRPC implementation of the clients.", rich_help_panel=GENERATOR),
     ] = Transport.KVWIRE,
     hdr: Annotated[
         Path | None,
         typer.Option(
             "--hdr",
             metavar="FILE",
-            help="Write an HdrHistogram log, a tag for each kind.",
+            help="Write an HdrHistogram log to FILE, with one tag per kind of operation.",
             rich_help_panel=RESULTS,
         ),
     ] = None,
     interval: Annotated[
         str,
-        typer.Option("--interval", metavar="TIME", help="Of --hdr and --timeline.", rich_help_panel=RESULTS),
+        typer.Option(
+            "--interval",
+            metavar="TIME",
+            help="Length of the intervals in --hdr and --timeline.",
+            rich_help_panel=RESULTS,
+        ),
     ] = "1s",
     traces: Annotated[
         Path | None,
         typer.Option(
             "--traces",
             metavar="FILE",
-            help="Write client spans, as OTLP JSON lines.",
+            help="Write client spans to FILE as OTLP JSON lines.",
             rich_help_panel=RESULTS,
         ),
     ] = None,
@@ -225,21 +259,22 @@ def bench(
             min=0.0,
             max=1.0,
             metavar="SHARE",
-            help="Of the operations, with --traces (default: 0.01).",
+            help="Fraction of the operations to trace with --traces (default: 0.01).",
             rich_help_panel=RESULTS,
         ),
     ] = None,
     timeline: Annotated[
         bool,
         typer.Option(
-            "--timeline", help="With -o json: the figures of each interval, too.", rich_help_panel=RESULTS
+            "--timeline", help="Include the results of each interval. Needs -o json.", rich_help_panel=RESULTS
         ),
     ] = False,
 ) -> Answers:
-    """Put a load on a cluster and measure it: how much it takes, and how long operations take.
+    """Measure the throughput and latency of a cluster.
 
-    With --rate latencies count from the moment when an operation was due, so that a stall shows in all that it held up (no
-    coordinated omission). Without it so many callers work as fast as they are answered. Ctrl-C ends it early, with its results.
+    By default, a fixed number of callers send requests as fast as the cluster responds, which measures
+    throughput. With --rate, operations start on a fixed schedule, and latency is measured from the scheduled
+    start to avoid coordinated omission. Ctrl-C stops the run early and prints the results so far.
     """
     from kvctl.bench.plan import Plan, check, parse_duration, parse_mix, parse_sizes
 
@@ -249,14 +284,14 @@ def bench(
         raise usage("--sample-ratio needs --traces FILE")
     if timeline and not call.as_json:
         raise usage("--timeline needs -o json")
-    least, most = parse_sizes(value_size)
+    size_min, size_max = parse_sizes(value_size)
     plan = Plan(
         endpoints=tuple(call.endpoints),
         transport=transport.value,
         timeout_s=call.timeout_given_s or TIMEOUT_S,
         rate=rate,
         arrivals=arrivals.value,
-        concurrency=concurrency or (CALLERS if rate is None else UNDER_WAY_MAX),
+        concurrency=concurrency or (CLOSED_LOOP_CONCURRENCY if rate is None else OPEN_LOOP_CONCURRENCY),
         duration_s=math.inf if operations is not None else parse_duration(duration or "10s", "--duration"),
         operations=operations,
         warmup_s=parse_duration(warmup, "--warmup"),
@@ -266,8 +301,8 @@ def bench(
         keys=keys,
         distribution=distribution.value,
         zipf_theta=zipf_theta,
-        value_size_bytes_min=least,
-        value_size_bytes_max=most,
+        value_size_bytes_min=size_min,
+        value_size_bytes_max=size_max,
         read_consistency=read_consistency.value,
         max_staleness_s=max_staleness or (1.0 if read_consistency is ReadConsistency.BOUNDED else None),
         write_consistency=write_consistency.value,
@@ -289,6 +324,11 @@ def bench(
         was_measured = True
         yield report.answer(timeline=timeline)
     if not clean and (load or was_measured):
-        given = f" --keys {keys}" * (keys != KEYS) + f" --prefix {shlex.quote(prefix)}" * (prefix != PREFIX)
-        remark = f"the keys {prefix}… stay; delete them: kvctl bench --clean --no-load --operations 0{given}"
-        yield Result(parts=[Notice(remark, aside=True)])
+        key_options = f" --keys {keys}" * (keys != KEYS) + f" --prefix {shlex.quote(prefix)}" * (
+            prefix != PREFIX
+        )
+        notice = (
+            f"the keys {prefix}… were kept; to delete them: "
+            f"kvctl bench --clean --no-load --operations 0{key_options}"
+        )
+        yield Result(parts=[Notice(notice, aside=True)])

@@ -1,4 +1,4 @@
-"""`kvctl demo`: the command around `kvctl.demo.run`."""
+"""The `kvctl demo` command and its options. The scenario is in `kvctl.demo.run`."""
 
 from __future__ import annotations
 
@@ -15,17 +15,22 @@ from kvctl.cli.output import Result
 def demo(
     call: Context,
     json_file: Annotated[
-        Path | None, typer.Option("--json", metavar="FILE", help="Also write the figures to a file.")
+        Path | None, typer.Option("--json", metavar="FILE", help="Also write the results to FILE as JSON.")
     ] = None,
-    transport: Annotated[Transport | None, typer.Option("--transport", help="What carries gRPC.")] = None,
+    transport: Annotated[
+        Transport | None, typer.Option("--transport", help="gRPC implementation of the nodes and the client.")
+    ] = None,
     base_port: Annotated[
         int | None,
         typer.Option(
-            "--base-port", min=1, max=65533, help="The daemons' first port (default: three free ones)."
+            "--base-port", min=1, max=65533, help="First of the three ports to use (default: any free ports)."
         ),
     ] = None,
 ) -> Result:
-    """Show a cluster at work: three daemons, a steady load, a crash, a partition; the numbers are the run's."""
+    """Run a guided demo of a local three-node cluster under load and failures.
+
+    The demo crashes a leader, isolates a node, and then verifies that no acknowledged write was lost.
+    """
     from kvctl.demo.run import run_demo
 
     run_demo(json_path=json_file, transport=transport or "", directory=call.directory, base_port=base_port)

@@ -1,6 +1,6 @@
-"""`kvctl cluster up | start | stop | restart | kill | pause | resume | status | down`: a cluster of daemons here.
+"""The `kvctl cluster` commands, also available as `kvctl playground`, which manage a local cluster.
 
-Owns how the playground looks on a terminal. What it does is `kvctl.playground.cluster`.
+This module defines the options and the output. `kvctl.playground.cluster` does the work.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ if TYPE_CHECKING:
 
 NamesArgument = Annotated[
     list[str],
-    typer.Argument(metavar="NAME...", help="The nodes: n1, n2, ...", autocompletion=complete_daemon),
+    typer.Argument(metavar="NAME...", help="Node names, such as n1 n2.", autocompletion=complete_daemon),
 ]
 OptionalNamesArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[NAME...]", help="The nodes; default: all.", autocompletion=complete_daemon),
+    typer.Argument(metavar="[NAME...]", help="Node names (default: all).", autocompletion=complete_daemon),
 ]
 SERVE_TIMEOUT_S = 30.0
 REMOVE_TIMEOUT_S = 300.0
@@ -42,20 +42,20 @@ LOG_POLL_INTERVAL_S = 0.2
 
 
 def open_playground(call: Context) -> Playground:
-    """The playground that the options mean. Raises PlaygroundError if there is none."""
+    """Open the playground in --dir, or the default one. Raise PlaygroundError if it does not exist."""
     from kvctl.playground.cluster import Playground, PlaygroundError
 
     directory = directory_of(call.directory)
     if call.directory is None and not (directory / "cluster.json").exists():
         raise PlaygroundError(
-            "no playground is known: none was started, or it was removed",
-            hint="start one: kvctl cluster up, or name its directory: --dir DIR",
+            "no playground found: none has been started, or it was deleted",
+            hint="start one with kvctl cluster up, or specify its directory with --dir DIR",
         )
     return Playground(directory)
 
 
 def node_json(node: Node) -> dict[str, Any]:
-    """A node for programs."""
+    """Return the JSON representation of a node."""
     return {
         "name": node.name,
         "address": node.address,
@@ -69,8 +69,11 @@ def node_json(node: Node) -> dict[str, Any]:
     }
 
 
-group = typer.Typer(no_args_is_help=True, help="A playground: a cluster of daemons on this machine.")
+group = typer.Typer(
+    no_args_is_help=True, help="Run a local cluster for experiments and tests. Alias: kvctl playground."
+)
 app.add_typer(group, name="cluster", rich_help_panel=PLAYGROUND)
+app.add_typer(group, name="playground", hidden=True)
 
 
 @command(group, "up")
@@ -81,7 +84,12 @@ def up(
     ] = None,
     base_port: Annotated[
         int | None,
-        typer.Option("--base-port", min=1, max=65535, help="Node i listens on this + i - 1 (default: 7401)."),
+        typer.Option(
+            "--base-port",
+            min=1,
+            max=65535,
+            help="Port of the first node. The other nodes use the following ports (default: 7401).",
+        ),
     ] = None,
     shards: Annotated[
         int | None, typer.Option("--shards", min=1, max=1024, help="Number of shards (default: 8).")
@@ -89,20 +97,24 @@ def up(
     zones: Annotated[
         int | None,
         typer.Option(
-            "--zones", min=1, max=9, help="Lay the nodes out over so many zones, in turn (default: none)."
+            "--zones", min=1, max=9, help="Number of zones to spread the nodes over (default: no zones)."
         ),
     ] = None,
-    transport: Annotated[Transport | None, typer.Option("--transport", help="What carries gRPC.")] = None,
+    transport: Annotated[
+        Transport | None, typer.Option("--transport", help="gRPC implementation that the nodes use.")
+    ] = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
-            "--set", metavar="SECTION.FIELD=VALUE", help="Configuration of all nodes; no VALUE takes it back."
+            "--set",
+            metavar="SECTION.FIELD=VALUE",
+            help="Change a setting on all nodes. An empty VALUE restores the default. Can be repeated.",
         ),
     ] = None,
 ) -> Result:
-    """Start a cluster of daemons on this machine, and wait until it serves.
+    """Start a local cluster and wait until it is ready.
 
-    On an existing directory it starts the same cluster again: same identity, same data.
+    If the directory already contains a cluster, that cluster is started again with its existing data.
     """
     from kvctl.playground.cluster import Playground, PlaygroundError
     from kvctl.playground.files import parse_setting
@@ -118,17 +130,16 @@ def up(
         with spinner(f"Starting {len(playground.names)} nodes …", call.as_json):
             started = playground.up(call.timeout_given_s or SERVE_TIMEOUT_S)
     except PlaygroundError as error:
-        if (
-            is_new and not error.goes_on
-        ):  # a cluster that never was must not decide what the next try may ask for
+        if is_new and not error.in_progress:
+            # Delete a cluster that never started, so that the next attempt can use different options.
             playground.down(purge=True)
-            error.hint = (
-                "" if error.log_tail else error.hint
-            )  # its log is gone; what matters of it is in the error
+            if error.log_tail:
+                error.hint = ""  # The hint points to the log file, which has just been deleted.
         raise
     if not remember_playground(playground.directory):
         note(
-            f"later commands do not find it by themselves: export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
+            "could not save this playground as the default; to use it, run: "
+            f"export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
         )
     seconds = time.monotonic() - began
     data = {
@@ -140,31 +151,39 @@ def up(
         "seconds": round(seconds, 3),
         "nodes": [node_json(node) for node in playground.nodes],
     }
-    done = f"{len(started)} of {len(playground.names)} nodes started" if started else "all nodes ran already"
-    told = [
-        f"{done}; {playground.shards} shards serve after {duration_text(seconds)}; data in {playground.directory}"
+    summary = "all nodes were already running"
+    if started:
+        summary = f"{len(started)} of {len(playground.names)} nodes started"
+    notices = [
+        f"{summary}; {playground.shards} shards ready after {duration_text(seconds)}; "
+        f"data in {playground.directory}"
     ]
     if (added or transport) and len(started) < len(playground.names):
-        told.append("nodes that ran already take new settings at their next start: kvctl cluster restart")
-    told.append(
-        f"try: kvctl put greeting hello    stop it: kvctl cluster down --dir {shown(playground.directory)}"
+        notices.append("restart the running nodes to apply the new settings: kvctl cluster restart")
+    notices.append(
+        "try: kvctl put greeting hello    "
+        f"stop it: kvctl cluster down --dir {_short_path(playground.directory)}"
     )
-    return Result(data, [",".join(playground.endpoints), *map(Notice, told)])
+    return Result(data, [",".join(playground.endpoints), *map(Notice, notices)])
 
 
-def shown(directory: Path) -> str:
-    """A directory as a person would type it."""
+def _short_path(directory: Path) -> str:
+    """Return the relative or the absolute form of a path, whichever is shorter."""
     relative = os.path.relpath(directory)
     return relative if len(relative) < len(str(directory)) else str(directory)
 
 
-def _each(
+def _for_each_node(
     call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]
 ) -> Answers:
-    """Do something to one node after another; each answers what it was, and the seconds. People are told as it happens."""
+    """Call `act` for each node in turn, and yield the results.
+
+    `act` returns a message and the seconds that it took. Messages are printed as they arrive, and JSON is
+    printed once at the end.
+    """
     names = list(dict.fromkeys(names))
     for name in names:
-        playground.node(name)  # all names are right, or nothing happens
+        playground.node(name)  # Validate all names before changing anything.
     done = []
     for name in names:
         text, seconds = act(name)
@@ -174,8 +193,8 @@ def _each(
     yield Result(done[0] if len(names) == 1 else {"nodes": done})
 
 
-def _living(playground: Playground, names: list[str]) -> dict[str, bool]:
-    """Which of these nodes have a process now. Raises PlaygroundError for a name that is none."""
+def _has_process(playground: Playground, names: list[str]) -> dict[str, bool]:
+    """Return whether each node has a process. Raise PlaygroundError for an unknown name."""
     return {name: playground.node(name).pid is not None for name in names}
 
 
@@ -185,16 +204,16 @@ def add(
     zone: Annotated[
         str | None,
         typer.Option(
-            "--zone", metavar="NAME", help="Where it stands (default: the zone with the fewest nodes)."
+            "--zone", metavar="NAME", help="Zone of the new node (default: the zone with the fewest nodes)."
         ),
     ] = None,
 ) -> Result:
-    """Start one more node, and take it in; shards move to it by themselves."""
+    """Start a new node and add it to the cluster. Shards are rebalanced automatically."""
     from kvapi.v1 import cluster_pb2
 
     playground = open_playground(call)
     began = time.monotonic()
-    with spinner("Starting one more node …", call.as_json):
+    with spinner("Starting a new node …", call.as_json):
         name = playground.add(zone)
         added = cluster_pb2.AddNode(name=name, address=playground.node(name).address)
         with call.admin() as admin:
@@ -204,18 +223,20 @@ def add(
                     cluster_pb2.ChangeMembersRequest(add=added), timeout=wait_s
                 )
             )
-        playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S, is_invited=True)
+        playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S, expect_join=True)
     seconds = time.monotonic() - began
-    told = f"{name} joined after {duration_text(seconds)}; watch its shards arrive: kvctl node list"
-    return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(told)])
+    notice = f"{name} joined after {duration_text(seconds)}; follow the rebalancing with: kvctl node list"
+    return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(notice)])
 
 
 @command(group, "remove")
 def remove(
     call: Context,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="The node.", autocompletion=complete_daemon)],
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="Node to remove.", autocompletion=complete_daemon)
+    ],
 ) -> Result:
-    """Move everything off a node, let the cluster forget it, and end it."""
+    """Move all shards off a node, remove it from the cluster, and delete its files."""
     from kvapi.v1 import cluster_pb2
 
     playground = open_playground(call)
@@ -228,13 +249,13 @@ def remove(
         playground.forget(name)
     seconds = time.monotonic() - began
     return Result(
-        {"name": name, "seconds": round(seconds, 3)}, [f"{name} is gone after {duration_text(seconds)}"]
+        {"name": name, "seconds": round(seconds, 3)}, [f"{name} removed in {duration_text(seconds)}"]
     )
 
 
 @command(group, "start")
 def start(call: Context, names: NamesArgument) -> Answers:
-    """Start nodes, and wait until they answer."""
+    """Start nodes and wait until they respond."""
     playground = open_playground(call)
 
     def act(name: str) -> tuple[str, float]:
@@ -243,34 +264,36 @@ def start(call: Context, names: NamesArgument) -> Answers:
             seconds = playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S)
         pid = playground.node(name).pid
         if before.state == "running":
-            return f"{name} ran already (pid {pid})", seconds
-        return f"{name} runs (pid {pid}); it answered after {duration_text(seconds)}", seconds
+            return f"{name} is already running (pid {pid})", seconds
+        return f"{name} started in {duration_text(seconds)} (pid {pid})", seconds
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "stop")
 def stop(call: Context, names: NamesArgument) -> Answers:
-    """Stop nodes gracefully, all at once: each hands its leaderships over (SIGTERM)."""
+    """Stop nodes gracefully with SIGTERM, in parallel. Each node first transfers its leaderships."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
     playground = open_playground(call)
-    living = _living(playground, names)
-    with spinner(f"Stopping {', '.join(living)} …", call.as_json):
-        seconds = playground.stop_all(living, call.timeout_given_s or STOP_TIMEOUT_S)
+    was_running = _has_process(playground, names)
+    with spinner(f"Stopping {', '.join(was_running)} …", call.as_json):
+        seconds = playground.stop_all(was_running, call.timeout_given_s or STOP_TIMEOUT_S)
 
     def act(name: str) -> tuple[str, float]:
-        said = (
-            f"{name} stopped in {duration_text(seconds[name])}" if living[name] else f"{name} was not running"
+        message = (
+            f"{name} stopped in {duration_text(seconds[name])}"
+            if was_running[name]
+            else f"{name} was not running"
         )
-        return said, seconds[name]
+        return message, seconds[name]
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "restart")
 def restart(call: Context, names: OptionalNamesArgument = None) -> Answers:
-    """Restart nodes, one after the other: each hands its leaderships over, and answers before the next one's turn."""
+    """Restart nodes gracefully, one at a time. Each node must respond before the next one is stopped."""
     playground = open_playground(call)
     timeout_s = call.timeout_given_s or SERVE_TIMEOUT_S
     names = names or playground.names
@@ -281,106 +304,122 @@ def restart(call: Context, names: OptionalNamesArgument = None) -> Answers:
             playground.stop(name)
             playground.start(name, timeout_s)
             if len(names) > 1 and all(node.state == "running" for node in playground.nodes):
-                playground.wait_serving(timeout_s)  # who leads nothing yet cannot take over from the next one
+                # The restarted node must be ready to take over leadership from the next node.
+                playground.wait_serving(timeout_s)
         seconds = time.monotonic() - began
-        return f"{name} runs again (pid {playground.node(name).pid}) after {duration_text(seconds)}", seconds
+        return f"{name} restarted in {duration_text(seconds)} (pid {playground.node(name).pid})", seconds
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "kill")
 def kill(call: Context, names: NamesArgument) -> Answers:
-    """End nodes at once, as a crash would (SIGKILL)."""
+    """Kill nodes with SIGKILL to simulate a crash."""
     playground = open_playground(call)
-    living = _living(playground, names)
-    seconds = playground.kill_all(living)
+    was_running = _has_process(playground, names)
+    seconds = playground.kill_all(was_running)
 
     def act(name: str) -> tuple[str, float]:
-        return f"{name} {'killed' if living[name] else 'was not running'}", seconds[name]
+        return f"{name} {'killed' if was_running[name] else 'was not running'}", seconds[name]
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "pause")
 def pause(call: Context, names: NamesArgument) -> Answers:
-    """Freeze nodes: they keep their connections and say nothing (SIGSTOP)."""
+    """Pause nodes with SIGSTOP. They keep their connections open but stop responding."""
     playground = open_playground(call)
 
     def act(name: str) -> tuple[str, float]:
         playground.pause(name)
-        return f"{name} paused; go on: kvctl cluster resume {name}", 0.0
+        return f"{name} paused; to resume it: kvctl cluster resume {name}", 0.0
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "resume")
 def resume(call: Context, names: NamesArgument) -> Answers:
-    """Let frozen nodes go on (SIGCONT)."""
+    """Resume paused nodes with SIGCONT."""
     playground = open_playground(call)
 
     def act(name: str) -> tuple[str, float]:
         was_paused = playground.node(name).state == "paused"
         playground.resume(name)
-        return f"{name} goes on" if was_paused else f"{name} was not paused", 0.0
+        return f"{name} resumed" if was_paused else f"{name} was not paused", 0.0
 
-    return _each(call, playground, names, act)
+    return _for_each_node(call, playground, names, act)
 
 
 @command(group, "status")
 def status(call: Context) -> Result:
-    """Show the playground's processes, and what the nodes say about themselves."""
+    """Show the process state and the status of each node in the playground."""
     playground = open_playground(call)
     statuses = playground.status(min(call.timeout_s, 2.0))
     data = {
         "directory": str(playground.directory),
         "cluster_id": playground.cluster_id,
         "shards": playground.shards,
-        "all_answer": all(one.answer is not None for one in statuses),
-        "nodes": [_status_json(one) for one in statuses],
+        "all_answer": all(entry.answer is not None for entry in statuses),
+        "nodes": [_status_json(entry) for entry in statuses],
     }
-    notes = failure_notes({one.node.name: one.failure for one in statuses})
-    is_denied = any(one.failure and one.failure.is_denial for one in statuses)
+    notes = failure_notes({entry.node.name: entry.failure for entry in statuses})
+    is_denied = any(entry.failure and entry.failure.is_denial for entry in statuses)
     return Result(
         data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK
     )
 
 
-def _status_json(one: NodeStatus) -> dict[str, Any]:
-    """A process and its node's word; `status` has the protos' names, which programs know from earlier versions."""
+def _status_json(entry: NodeStatus) -> dict[str, Any]:
+    """Return a node's process state and status as JSON. Other tools rely on the proto names in `status`."""
     from kvctl.cli.format_status import state_text, status_json
 
-    if one.answer is None:
-        error = {"error": one.failure.message} if one.failure else {}
-        return {**node_json(one.node), "answers": False, "serves": None, "status": None, **error}
-    told = status_json(one.node.name, one.node.address, one.answer, wire_names=True)
-    return {**node_json(one.node), "answers": True, "serves": state_text(one.answer), "status": told}
+    if entry.answer is None:
+        error = {"error": entry.failure.message} if entry.failure else {}
+        return {**node_json(entry.node), "answers": False, "serves": None, "status": None, **error}
+    reported = status_json(entry.node.name, entry.node.address, entry.answer, wire_names=True)
+    return {**node_json(entry.node), "answers": True, "serves": state_text(entry.answer), "status": reported}
 
 
 def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table:
-    """One row a node."""
+    """Return the table of `kvctl cluster status`, with one row per node."""
     from kvctl.cli.format_status import leads_text, state_text
 
     rows: list[list[object]] = []
-    for one in statuses:
-        node = one.node
-        answer = one.answer
+    for entry in statuses:
+        node = entry.node
+        answer = entry.answer
         uptime = "" if node.uptime_s is None else duration_text(node.uptime_s)
-        silent = one.failure.label if one.failure else ""
-        serves, leads = (silent, "") if answer is None else (state_text(answer), leads_text(answer))
+        if answer is None:
+            serves = entry.failure.label if entry.failure else ""
+            leads = ""
+        else:
+            serves = state_text(answer)
+            leads = leads_text(answer)
         rows.append(
-            [node.name, node.address, node.state, node.pid or "", uptime, serves, leads, shown(node.log_path)]
+            [
+                node.name,
+                node.address,
+                node.state,
+                node.pid or "",
+                uptime,
+                serves,
+                leads,
+                _short_path(node.log_path),
+            ]
         )
-    title = f"{shown(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
-    headers = ["node", "address", "process", "pid", "up", "serves", "leads", "log"]
-    return Table(headers, rows, title, right="pid up leads", wide="log")
+    title = (
+        f"{_short_path(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
+    )
+    headers = ["node", "address", "process", "pid", "uptime", "state", "leads", "log"]
+    return Table(headers, rows, title, right="pid uptime leads", wide="log")
 
 
 @command(group, "down")
 def down(
     call: Context,
-    purge: Annotated[bool, typer.Option("--purge", help="Also remove the data, for good.")] = False,
+    purge: Annotated[bool, typer.Option("--purge", help="Also delete all data permanently.")] = False,
 ) -> Result:
-    """Stop all nodes. The data stay: `up` starts the same cluster again."""
+    """Stop all nodes. The data is kept, and `up` starts the same cluster again."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
     playground = open_playground(call)
@@ -389,13 +428,13 @@ def down(
     if purge:
         forget_playground(playground.directory)
     longest = max(seconds.values(), default=0.0)
-    rest = "removed" if purge else f"kept in {shown(playground.directory)}"
+    data_state = "deleted" if purge else f"kept in {_short_path(playground.directory)}"
     data = {
         "directory": str(playground.directory),
         "purged": purge,
         "seconds": {k: round(v, 3) for k, v in seconds.items()},
     }
-    return Result(data, [f"all nodes are down after {duration_text(longest)}; the data are {rest}"])
+    return Result(data, [f"all nodes stopped in {duration_text(longest)}; data {data_state}"])
 
 
 @command(group, "logs")
@@ -403,13 +442,13 @@ def logs(
     call: Context,
     names: OptionalNamesArgument = None,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new lines, until Ctrl-C.")
+        bool, typer.Option("--follow", "-f", help="Keep printing new lines until Ctrl-C.")
     ] = False,
     lines: Annotated[
-        int, typer.Option("--lines", "-n", min=0, help="Show this many lines of each node first.")
+        int, typer.Option("--lines", "-n", min=0, help="Number of recent lines to show for each node.")
     ] = LOG_LINES,
 ) -> Answers:
-    """Show the nodes' logs: of all, or of those named. In a pipe, the lines are as they were written: JSON."""
+    """Show the logs of the nodes, merged by time. When piped, the output is the original JSON lines."""
     playground = open_playground(call)
     files = [LogFile(playground.node(name).log_path) for name in names or playground.names]
     yield Result(parts=in_order(line for file in files for line in file.last(lines)))

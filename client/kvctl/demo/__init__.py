@@ -1,1 +1,1 @@
-"""A cluster at work, for who sees it for the first time: load, a crash, a partition, and what the users noticed."""
+"""`kvctl demo`: runs a local cluster under load, injects failures, and verifies the results."""

@@ -1,6 +1,6 @@
-"""What the demo asks its cluster, beside the load: leaders, lags, agreement, and the fate of one eventual write.
+"""Queries the demo's cluster for leaders, replication lag, convergence and the status of eventual writes.
 
-Owns no plot and prints nothing. The methods that block are for a thread; all waits are bounded.
+The synchronous methods block, so the demo calls them in a thread. Every wait has a timeout.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from kvctl.remote.probe import ClusterProbe
 CONVERGENCE_TIMEOUT_S = 15.0
 POLL_INTERVAL_S = 0.02
 NODE_TIMEOUT_S = 2.0
-"""For one node's answer."""
+"""The timeout of a single request to a node."""
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 
 class Checks:
-    """Questions to a playground's cluster."""
+    """Inspects the state of a playground's cluster."""
 
     def __init__(self, playground: Playground) -> None:
         self.playground = playground
@@ -33,33 +33,37 @@ class Checks:
         return ClusterProbe({node.name: node.address for node in self.playground.nodes})
 
     def topology(self) -> cluster_pb2.TopologyResponse:
-        """The shard map, from any node."""
+        """Return the shard map, as reported by the first node that responds."""
         with self._probe() as probe:
             return next(iter(probe.topology(self.playground.names).values()))
 
     def entries_behind(self, name: str) -> int:
-        """How many log entries a node has yet to apply, over all shards."""
+        """Return the number of committed log entries that a node has not yet applied, over all shards."""
         with self._probe() as probe:
             statuses = probe.status(self.playground.names)
-        most: dict[int, int] = {}
+        commit_indexes: dict[int, int] = {}
         for status in statuses.values():
             for shard in status.shards:
-                most[shard.shard] = max(most.get(shard.shard, 0), shard.commit_index)
+                commit_indexes[shard.shard] = max(commit_indexes.get(shard.shard, 0), shard.commit_index)
         return (
-            sum(max(0, most[shard.shard] - shard.applied_index) for shard in statuses[name].shards)
+            sum(max(0, commit_indexes[shard.shard] - shard.applied_index) for shard in statuses[name].shards)
             if name in statuses
             else 0
         )
 
     def catch_up(self, name: str) -> float | None:
-        """Seconds until a node has applied what the leaders had; None if it does not."""
+        """Wait until a node has caught up with the leaders. Return the seconds waited, or None on failure."""
         try:
             return self.playground.wait_caught_up(name, CONVERGENCE_TIMEOUT_S)
         except PlaygroundError:
             return None
 
     def agreement(self) -> tuple[int, float]:
-        """Wait until all replicas of all shards are equal: (shards that are, seconds)."""
+        """Wait until the replicas of every shard have the same applied index and state hash.
+
+        Returns:
+            The number of shards whose replicas agree, and the seconds waited.
+        """
         began = time.monotonic()
         with self._probe() as probe:
             while True:
@@ -80,7 +84,11 @@ class Checks:
     async def settled(
         self, client: kvclient.AsyncClient, operation_id: str
     ) -> kvclient.OperationResult | None:
-        """Wait until an eventual write has its place in the log. Returns the last answer; None: there was none."""
+        """Poll an eventual write until its outcome is final or the timeout expires.
+
+        Returns:
+            The last status received, or None if every request failed.
+        """
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         result = None
         while time.monotonic() < deadline:
@@ -89,12 +97,12 @@ class Checks:
                 if result.state not in (kvclient.OperationState.PENDING, kvclient.OperationState.UNKNOWN):
                     break
             except kvclient.KvError:
-                pass  # an election, or a node that has just come back: ask again
+                pass  # Retry, because an election or a restart may be in progress.
             await asyncio.sleep(POLL_INTERVAL_S)
         return result
 
-    async def patiently(self, operation: Callable[[], Awaitable[Answer]]) -> Answer:
-        """Try until it works: a cluster that has just started may need an election first. Only for what may happen twice."""
+    async def patiently(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Retry an idempotent operation until it succeeds or the timeout expires, to ride out elections."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         while True:
             try:

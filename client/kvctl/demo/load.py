@@ -1,8 +1,8 @@
-"""The demo's load: an open loop of strong and eventual puts and gets, and a ledger of what was acknowledged.
+"""Generates the demo's open-loop load of puts and gets, and records which writes were acknowledged.
 
-Owns the schedule, the latencies and the ledger. An operation's latency counts from the moment it was *due*, not from the
-moment it was sent, so that a stall shows in every operation it delayed (no coordinated omission: Tene, "How not to measure
-latency"). Every put writes a key of its own, so that whether an acknowledged write was lost has one answer.
+Latency is measured from an operation's scheduled start, so a stall shows up in every operation that it
+delayed. This avoids coordinated omission (Tene, "How NOT to Measure Latency"). Every put writes a new key, so
+that a lost write cannot be hidden by a later one.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ LATENCY_US_MAX = 60_000_000
 SIGNIFICANT_DIGITS = 3
 VALUE_SIZE_BYTES = 100
 BUSY_TAG = "{busy}"
-"""Keys with this tag share a shard: the busy one."""
+"""The hash tag that places keys on the same shard, which the demo calls the busy shard."""
 
 
 class Kind(NamedTuple):
-    """One kind of operation."""
+    """An operation type together with its consistency."""
 
     operation: str
     consistency: Literal["strong", "eventual"]
@@ -39,20 +39,20 @@ STRONG_GET = Kind("get", "strong")
 EVENTUAL_PUT = Kind("put", "eventual")
 EVENTUAL_GET = Kind("get", "eventual")
 MIX = [STRONG_PUT] * 6 + [STRONG_GET] * 6 + [EVENTUAL_PUT] * 4 + [EVENTUAL_GET] * 4
-"""Of twenty operations."""
+"""One cycle of twenty operations, which the load shuffles and repeats."""
 
 
 class Ack(NamedTuple):
     """An acknowledged strong put."""
 
     at: float
-    """Monotonic seconds."""
+    """The time of the acknowledgement on the monotonic clock, in seconds."""
     shard: int
     busy: bool
 
 
 class LatencyRow(NamedTuple):
-    """A line of the latency table; milliseconds."""
+    """One row of the latency table."""
 
     operation: str
     consistency: str
@@ -68,20 +68,20 @@ class LatencyRow(NamedTuple):
 
 @dataclass
 class Ledger:
-    """What the cluster promised, and what it did not."""
+    """The outcomes of the load's operations, which the demo verifies at the end."""
 
     strong: dict[bytes, bytes] = field(default_factory=dict)
     """Acknowledged strong puts."""
     eventual: dict[bytes, bytes] = field(default_factory=dict)
     """Acknowledged eventual puts."""
     unknown: dict[bytes, bytes] = field(default_factory=dict)
-    """Strong puts whose outcome nobody can know: they may be there, or not."""
+    """Strong puts with an unknown outcome, which may or may not have been applied."""
     acks: list[Ack] = field(default_factory=list)
     """Acknowledged strong puts, in order of acknowledgement."""
     failures: Counter[str] = field(default_factory=Counter)
     """Failed operations by reason."""
     stale_strong_reads: list[bytes] = field(default_factory=list)
-    """Keys of strong reads that did not see a put acknowledged before they began: there must be none."""
+    """The keys of strong reads that missed an earlier acknowledged put. This list must stay empty."""
 
 
 class Latencies:
@@ -95,14 +95,14 @@ class Latencies:
         self._sums_us: Counter[Kind] = Counter()
 
     def record(self, kind: Kind, seconds: float, ok: bool) -> None:
-        """One operation, failed or not: a failure that took 5 s took 5 s of somebody's time."""
+        """Record the latency of an operation. Failures count too, because the caller waited for them."""
         us = min(LATENCY_US_MAX, max(1, round(seconds * 1e6)))
         self._histograms[kind].record_value(us)
         self._sums_us[kind] += us
         self._failed[kind] += not ok
 
     def rows(self) -> list[LatencyRow]:
-        """The table."""
+        """Return one table row for each kind of operation that has been recorded."""
         rows = []
         for kind, histogram in self._histograms.items():
             if count := histogram.get_total_count():
@@ -119,26 +119,29 @@ class Latencies:
 
 
 class Load:
-    """An open loop: operations come due at a steady rate, whatever became of those before."""
+    """An open-loop load, which starts operations at a fixed rate even if earlier ones have not completed."""
 
     def __init__(self, client: AsyncClient, rate: float, *, in_flight_max: int = 1024, seed: int = 1) -> None:
-        """`rate` in operations a second. Beyond `in_flight_max` operations wait their turn, and their latency says so."""
+        """Create a load of `rate` operations per second.
+
+        Operations beyond `in_flight_max` are queued, and the time in the queue counts towards their latency.
+        """
         self.ledger = Ledger()
         self.latencies = Latencies()
         self.rate = rate
         self.issued = 0
-        self.in_flight_most = 0
+        self.in_flight_peak = 0
         self._client = client
         self._slots = asyncio.Semaphore(in_flight_max)
         self._random = random.Random(seed)
         self._running: set[asyncio.Task[None]] = set()
-        self._known: list[bytes] = []
+        self._written_keys: list[bytes] = []
         self._stop = asyncio.Event()
         self._strong_puts = 0
-        self._broken: BaseException | None = None
+        self._error: BaseException | None = None
 
     async def run(self) -> None:
-        """Issue operations until `stop`, then wait for those in flight."""
+        """Issue operations until `stop` is called, then wait for those in flight."""
         mix = MIX.copy()
         self._random.shuffle(mix)
         began = time.monotonic()
@@ -147,27 +150,27 @@ class Load:
             if (delay := due - time.monotonic()) > 0:
                 await asyncio.sleep(delay)
             await self._slots.acquire()
-            task = asyncio.create_task(self._one(mix[self.issued % len(mix)], self.issued, due))
+            task = asyncio.create_task(self._run_operation(mix[self.issued % len(mix)], self.issued, due))
             self._running.add(task)
             task.add_done_callback(self._on_done)
             self.issued += 1
-            self.in_flight_most = max(self.in_flight_most, len(self._running))
+            self.in_flight_peak = max(self.in_flight_peak, len(self._running))
         if self._running:
             await asyncio.wait(self._running)
-        if self._broken is not None:
-            raise self._broken
+        if self._error is not None:
+            raise self._error
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            self._broken = task.exception()  # a defect, not an outcome
+            self._error = task.exception()  # `_run_operation` handles KvError, so this is a bug.
             self._stop.set()
 
     def stop(self) -> None:
-        """No more operations come due."""
+        """Stop issuing operations."""
         self._stop.set()
 
-    async def _one(self, kind: Kind, number: int, due: float) -> None:
+    async def _run_operation(self, kind: Kind, number: int, due: float) -> None:
         from kvclient import KvError
 
         ok = True
@@ -199,13 +202,13 @@ class Load:
         if kind is STRONG_PUT:
             self.ledger.strong[key] = value
             self.ledger.acks.append(Ack(time.monotonic(), result.served.shard, busy))
-            self._known.append(key)
+            self._written_keys.append(key)
         else:
             self.ledger.eventual[key] = value
 
     async def _get(self, kind: Kind) -> None:
-        # A strong read must see every put that was acknowledged before it began; an eventual one may be behind.
-        key = self._random.choice(self._known) if self._known else b"load/none"
+        # A strong read must see every put acknowledged before it began. An eventual read may be stale.
+        key = self._random.choice(self._written_keys) if self._written_keys else b"load/none"
         found = await self._client.get(key, consistency=kind.consistency)
         if (
             kind is STRONG_GET
@@ -216,8 +219,10 @@ class Load:
 
 
 def longest_gap_s(times: list[float], since: float, until: float) -> float:
-    """The longest time without an acknowledgement that touches [since, until], seconds. The gap that is open at `since`
-    counts from its beginning; one that is still open at `until` counts so far.
+    """Return the longest gap between two of `times` that overlaps the window from `since` to `until`.
+
+    A gap that began before the window counts from its real start. A gap that is still open at the end of the
+    window counts up to `until`.
     """
     before = max((at for at in times if at <= since), default=since)
     moments = [before, *sorted(at for at in times if since < at <= until), until]

@@ -1,6 +1,6 @@
-"""The demo's voice: chapters, facts and claims, on a terminal or as plain text.
+"""Prints the demo's progress and records its claims.
 
-Owns the look, and the list of claims: a claim that does not hold is shown as such, and makes the demo fail.
+A claim is a statement that the demo verifies against the cluster. If any claim fails, the demo fails.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 
 WIDTH_WITHOUT_TERMINAL = 110
 INDENT = 9
-"""Of what is told under a chapter's title: the width of its time."""
+"""The indentation of text under a chapter title, which equals the width of the title's timestamp."""
 
 
 class Story:
-    """Tells what happens, with the time of each thing."""
+    """Prints chapters, facts and claims, with colours on a terminal and as plain text otherwise."""
 
     def __init__(self, console: Console | None = None) -> None:
         if console is None:
@@ -43,31 +43,31 @@ class Story:
 
     @property
     def held(self) -> bool:
-        """Whether every claim so far held."""
+        """True if no claim has failed so far."""
         return all(ok for ok, _ in self.claims)
 
     @property
     def seconds(self) -> float:
-        """Since the story began."""
+        """The seconds since the demo started."""
         return time.monotonic() - self._began
 
     def title(self, text: str, subtitle: str) -> None:
-        """The first lines."""
+        """Print the demo's title and subtitle."""
         self._console.print(f"\n[bold]{escape(text)}[/]\n[dim]{escape(subtitle)}[/]")
 
     def chapter(self, text: str) -> None:
-        """A new chapter."""
+        """Print a numbered chapter title with the elapsed time."""
         self._chapters += 1
         self._console.print(
             f"\n[dim]{self.seconds:5.1f} s[/]  [bold cyan]{self._chapters}. {escape(text)}[/]"
         )
 
     def fact(self, text: str) -> None:
-        """Something that happened. Durations and counts in [bold]markup[/] stand out."""
+        """Print an observation. `text` may contain Rich markup."""
         self._print_lines(text)
 
     def claim(self, ok: bool, text: str) -> bool:
-        """Something that must hold. Returns `ok`."""
+        """Record and print a claim as passed or failed. Return `ok`."""
         self.claims.append((ok, Text.from_markup(text).plain))
         mark = "[green]✓[/]" if ok else "[bold red]✗[/]"
         self._print_lines(f"{mark} {text}" if ok else f"{mark} [bold red]{text}[/]")
@@ -75,7 +75,7 @@ class Story:
 
     @contextmanager
     def waiting(self, text: str) -> Iterator[None]:
-        """Something that turns meanwhile, on a terminal."""
+        """Show a spinner while the block runs, if the output is a terminal."""
         if not self._console.is_terminal:
             yield
             return
@@ -83,7 +83,10 @@ class Story:
             yield
 
     def table(self, headers: list[str], rows: list[list[str]], *, left: int = 1, wide: str = "") -> None:
-        """A table; the first `left` columns are words, the others numbers. `wide` names those that a narrow terminal lacks."""
+        """Print a table whose first `left` columns are left-aligned.
+
+        `wide` names the columns to omit on a narrow terminal.
+        """
         table = Table(headers, rows, right=" ".join(headers[left:]), wide=wide)
         width = self._console.width - INDENT
         lines = layout(table, everything=True).lines
@@ -98,7 +101,7 @@ class Story:
             self._console.print(Text(" " * INDENT) + line)
 
     def latencies(self, rows: list[LatencyRow]) -> None:
-        """The latency table."""
+        """Print the latency table."""
         headers = [
             "operation",
             "consistency",
@@ -115,7 +118,10 @@ class Story:
             headers,
             [
                 [
-                    *(row.operation, row.consistency, f"{row.operations:,}", f"{row.failed:,}"),
+                    row.operation,
+                    row.consistency,
+                    f"{row.operations:,}",
+                    f"{row.failed:,}",
                     *map(ms, (row.average_ms, row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms)),
                 ]
                 for row in rows
@@ -125,14 +131,14 @@ class Story:
         )
 
     def end(self) -> None:
-        """The last lines."""
+        """Print the summary, including every failed claim."""
         if self.held:
             self._console.print(
-                f"\n[bold green]All {len(self.claims)} claims held.[/] It took {self.seconds:.1f} s.\n"
+                f"\n[bold green]All {len(self.claims)} claims verified[/] in {self.seconds:.1f} s.\n"
             )
             return
         self._console.print(
-            f"\n[bold red]{sum(not ok for ok, _ in self.claims)} of {len(self.claims)} claims did not hold:[/]"
+            f"\n[bold red]{sum(not ok for ok, _ in self.claims)} of {len(self.claims)} claims failed:[/]"
         )
         for ok, text in self.claims:
             if not ok:
@@ -140,12 +146,12 @@ class Story:
 
 
 def ms(value_ms: float) -> str:
-    """Milliseconds with three significant digits: 0.85 ms, 12.3 ms, 1.24 s."""
+    """Format milliseconds with three significant digits, such as 0.85 ms, 12.3 ms or 1.24 s."""
     if value_ms >= 1000:
         return f"{value_ms / 1000:.2f} s"
     return f"{value_ms:.3g} ms" if value_ms < 100 else f"{value_ms:.0f} ms"
 
 
 def span(seconds: float) -> str:
-    """A duration: 850 ms, 1.24 s."""
+    """Format a duration given in seconds, such as 850 ms or 1.24 s."""
     return ms(seconds * 1000)

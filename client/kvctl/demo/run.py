@@ -1,11 +1,11 @@
-"""The demo: a cluster of real processes, a steady load, a crash, a partition, and what became of every write.
+"""Runs the demo's scenario against a local three-node cluster.
 
-Owns the plot. Nothing is staged: what is printed was measured in this run, and a claim that does not hold makes it fail.
+The demo applies a steady load and runs transfers between accounts on different shards. It kills the leader of
+the busiest shard during a transfer and restarts it. It then writes to an isolated node twice: the first
+eventual write is applied, and the second is superseded by a strong write. Finally, it reads back every
+acknowledged write.
 
-The acts: three daemons start; an open loop of strong and eventual operations runs, and money moves between two shards; the
-leader of the busiest shard is killed with SIGKILL in the middle of a transfer; it comes back and catches up; a node that cannot
-reach the others takes an eventual write, which converges; another one is superseded by a strong write; every acknowledged write
-is read back.
+All printed numbers are measured during the run, and the demo fails if a claim cannot be verified.
 """
 
 from __future__ import annotations
@@ -38,34 +38,34 @@ from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 NODES = 3
 SHARDS = 8
 RATE = 400.0
-"""Operations a second."""
+"""The rate of the load, in operations per second."""
 STEADY_S = 4.0
 DOWN_S = 3.0
-"""How long the killed node stays away."""
+"""The time for which the killed node stays down."""
 AFTER_S = 2.0
 
 
 @dataclass
-class Figures:
-    """The run's numbers, for programs."""
+class Measurements:
+    """The measurements of a run, which --json writes to a file."""
 
     values: dict[str, Any] = field(default_factory=dict)
 
     @contextmanager
     def timed(self, name: str) -> Iterator[Callable[[], float]]:
-        """Measure a block: `name` gets its seconds. Yields a function that says how long it has been."""
+        """Store the duration of a block under `name`. Yield a function that returns the seconds so far."""
         began = time.monotonic()
         yield lambda: time.monotonic() - began
         self.values[name] = round(time.monotonic() - began, 4)
 
 
 class Demo:
-    """One run."""
+    """One run of the demo's scenario."""
 
-    def __init__(self, playground: Playground, story: Story, transport: str = "") -> None:
+    def __init__(self, playground: Playground, narrator: Story, transport: str = "") -> None:
         self.playground = playground
-        self.story = story
-        self.figures = Figures()
+        self.narrator = narrator
+        self.figures = Measurements()
         self.transport = transport or TRANSPORT_DEFAULT
         self.checks = Checks(playground)
         self.killed_at = 0.0
@@ -73,7 +73,7 @@ class Demo:
         self.busy_shard = 0
 
     async def run(self) -> None:
-        """All acts."""
+        """Run all steps in order."""
         await self.start()
         async with kvclient.connect(f"{self.playground.uri}?transport={self.transport}") as client:
             load = Load(client, RATE)
@@ -89,89 +89,91 @@ class Demo:
                 await running
             self.crash_report(load)
             await self.audit(transfers)
-            await self.island(client)
+            await self.isolated(client)
             await self.supersede(client)
             await self.verify(client, load)
         self.table(load)
 
-    # The acts.
+    # The steps.
 
     async def start(self) -> None:
-        """Three daemons."""
-        story = self.story
-        story.chapter("Three daemons start")
-        with story.waiting("starting …"), self.figures.timed("start_s") as elapsed:
+        """Start the nodes and wait until the cluster is ready."""
+        narrator = self.narrator
+        narrator.chapter("Start three nodes")
+        with narrator.waiting("starting …"), self.figures.timed("start_s") as elapsed:
             await asyncio.to_thread(self.playground.up)
         for node in self.playground.nodes:
-            story.fact(f"{node.name}  [bold]{node.address}[/]  pid {node.pid}")
-        story.fact(
-            f"{self.playground.shards} shards, each on {NODES} nodes, with a leader of its own: "
-            f"all serve after [bold]{span(elapsed())}[/]"
+            narrator.fact(f"{node.name}  [bold]{node.address}[/]  pid {node.pid}")
+        narrator.fact(
+            f"{self.playground.shards} shards, each with {NODES} replicas and an elected leader, "
+            f"are ready after [bold]{span(elapsed())}[/]"
         )
 
     async def serve(self, load: Load) -> None:
-        """A steady load."""
-        self.story.chapter("A steady load: strong and eventual puts and gets")
-        self.story.fact(
-            f"{RATE:.0f} operations a second come due (open loop), through the async SDK; "
-            "half of the strong puts go to one shard"
+        """Let the load run without failures, and measure the longest gap between writes as a baseline."""
+        self.narrator.chapter("Run a steady load of strong and eventual puts and gets")
+        self.narrator.fact(
+            f"The async SDK sends {RATE:.0f} operations per second (open loop). "
+            "Half of the strong puts go to one busy shard."
         )
-        with self.story.waiting("serving …"):
+        with self.narrator.waiting("running the load …"):
             await asyncio.sleep(STEADY_S)
         acks = [ack.at for ack in load.ledger.acks if ack.busy]
         now = time.monotonic()
         gap = longest_gap_s(acks, now - STEADY_S * 0.75, now)
         self.figures.values["steady_gap_s"] = round(gap, 4)
-        self.story.fact(
-            f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts acknowledged; "
-            f"the busy shard never paused longer than [bold]{span(gap)}[/]"
+        self.narrator.fact(
+            f"{len(load.ledger.strong):,} strong and {len(load.ledger.eventual):,} eventual puts were "
+            f"acknowledged. The longest gap between writes on the busy shard was [bold]{span(gap)}[/]."
         )
 
     async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
-        """kill -9 of a leader, and its return."""
-        story = self.story
+        """Kill the leader of the busy shard during transfers, then restart it and wait for it to catch up."""
+        narrator = self.narrator
         figures = self.figures
         playground = self.playground
-        shape = await asyncio.to_thread(self.checks.topology)
+        topology = await asyncio.to_thread(self.checks.topology)
         location = await client.locate(f"load/{BUSY_TAG}/")
-        victim = next(member.name for member in shape.members if member.address == location.leader)
-        led = sorted(shard.shard for shard in shape.shards if shard.leader == victim)
+        victim = next(member.name for member in topology.members if member.address == location.leader)
+        led = sorted(shard.shard for shard in topology.shards if shard.leader == victim)
         self.victim_shards = set(led)
         self.busy_shard = location.shard
-        story.chapter(f"kill -9 {victim}, the leader of the busy shard, in the middle of transfers")
+        narrator.chapter(f"Crash {victim}, the leader of the busy shard, with kill -9 during transfers")
         await transfers.volley()
         self.killed_at = time.monotonic()
         playground.kill(victim)
         figures.values |= {"victim": victim, "busy_shard": location.shard, "shards_led": led}
-        story.fact(f"{victim} led shards {', '.join(map(str, led))}; the busy one is {location.shard}")
-        with story.waiting("the others elect new leaders …"):
+        narrator.fact(f"{victim} led shards {', '.join(map(str, led))}. The busy shard is {location.shard}.")
+        with narrator.waiting("electing new leaders …"):
             await asyncio.sleep(DOWN_S)
         location = await client.locate(f"load/{BUSY_TAG}/")
         leader = next(
-            (member.name for member in shape.members if member.address == location.leader), "nobody"
+            (member.name for member in topology.members if member.address == location.leader), "no node"
         )
-        story.claim(leader not in (victim, "nobody"), f"{leader} leads the busy shard now")
+        narrator.claim(leader not in (victim, "no node"), f"{leader} now leads the busy shard")
 
-        story.chapter(f"{victim} comes back")
-        with story.waiting(f"starting {victim} …"), figures.timed("restart_s") as elapsed:
+        narrator.chapter(f"Restart {victim}")
+        with narrator.waiting(f"starting {victim} …"), figures.timed("restart_s") as elapsed:
             await asyncio.to_thread(playground.start, victim)
         behind = await asyncio.to_thread(self.checks.entries_behind, victim)
-        story.fact(f"it answered after [bold]{span(elapsed())}[/], {behind:,} log entries behind the leaders")
-        with story.waiting(f"{victim} catches up …"):
+        narrator.fact(
+            f"{victim} responded after [bold]{span(elapsed())}[/], {behind:,} log entries behind the leaders."
+        )
+        with narrator.waiting(f"waiting for {victim} to catch up …"):
             caught_up_s = await asyncio.to_thread(self.checks.catch_up, victim)
         figures.values |= {"entries_behind": behind, "caught_up_s": caught_up_s and round(caught_up_s, 4)}
         if caught_up_s is None:
-            story.claim(False, f"{victim} caught up")
+            narrator.claim(False, f"{victim} did not catch up with the leaders")
         else:
-            story.claim(
+            narrator.claim(
                 True,
-                f"{victim} had applied all that the leaders had [bold]{span(caught_up_s)}[/] later, the load going on",
+                f"{victim} caught up with the leaders in [bold]{span(caught_up_s)}[/] while under load",
             )
-        with story.waiting("serving …"):
+        with narrator.waiting("running the load …"):
             await asyncio.sleep(AFTER_S)
 
     def crash_report(self, load: Load) -> None:
-        """What the crash did to the writes."""
+        """Report how long the crash interrupted writes, and how many operations failed."""
         ledger = load.ledger
         figures = self.figures
         until = time.monotonic()
@@ -192,24 +194,25 @@ class Demo:
         }
         figures.values |= {f"crash_gap_{name}_s": round(gap, 4) for name, gap in gaps.items()}
         figures.values["failures"] = dict(ledger.failures)
-        self.story.chapter("What the crash cost")
-        self.story.fact(
-            f"busy shard: no strong write was acknowledged for [bold]{span(gaps['busy'])}[/] (the longest gap between two "
-            f"acknowledgements; before the crash it was {span(figures.values['steady_gap_s'])})"
+        self.narrator.chapter("Measure the impact of the crash")
+        self.narrator.fact(
+            f"The busy shard acknowledged no strong write for [bold]{span(gaps['busy'])}[/]. "
+            f"Before the crash, its longest gap was {span(figures.values['steady_gap_s'])}."
         )
         if survivors_led:
-            self.story.fact(
-                f"shards that the survivors led all along: longest gap [bold]{span(gaps['led_by_survivors'])}[/]"
+            self.narrator.fact(
+                "On the shards that the surviving nodes already led, the longest gap was "
+                f"[bold]{span(gaps['led_by_survivors'])}[/]."
             )
         failed = ", ".join(f"{count} {reason}" for reason, count in ledger.failures.most_common()) or "none"
-        self.story.fact(f"of {load.issued:,} operations in the whole run failed: [bold]{failed}[/]")
+        self.narrator.fact(f"Failures among {load.issued:,} operations: [bold]{failed}[/].")
 
     async def audit(self, transfers: Transfers) -> None:
-        """What the crash did to the transfers."""
+        """Verify that every transfer was atomic and succeeded, including those in flight during the crash."""
         book = transfers.book
         wrong = transfers.wrong_sums
         others = Counter(transfer.reported for transfer in book if transfer.reported != SUCCESS)
-        struck = [
+        during_crash_s = [
             transfer.ended - self.killed_at
             for transfer in book
             if transfer.began <= self.killed_at < transfer.ended
@@ -218,65 +221,72 @@ class Demo:
         self.figures.values |= {
             "transfers": len(book),
             "transfers_without_success": dict(others),
-            "transfers_refused": dict(transfers.refusals),
-            "transfers_struck_s": [round(seconds, 4) for seconds in struck],
+            "transfers_rejected": dict(transfers.refusals),
+            "transfers_during_crash_s": [round(seconds, 4) for seconds in during_crash_s],
             "audits": transfers.audits,
             "audits_wrong": len(wrong),
         }
-        self.story.chapter("Money moved between the busy shard and others all the while")
-        sums = f"{len(wrong)} saw another sum, as {wrong[0]:,}" if wrong else "the sum was always the same"
-        self.story.claim(
+        self.narrator.chapter("Verify the cross-shard transfers that ran throughout")
+        sums = "the total never changed"
+        if wrong:
+            sums = f"{len(wrong)} saw a wrong total, such as {wrong[0]:,}"
+        self.narrator.claim(
             balanced and not wrong,
-            f"{transfers.audits:,} read-only transactions looked at all {2 * TELLERS} accounts: [bold]{sums}[/]"
-            + ("" if balanced else "; what is there now is not what was acknowledged"),
+            f"{transfers.audits:,} read-only transactions read all {2 * TELLERS} accounts: [bold]{sums}[/]"
+            + ("" if balanced else "; the final balances do not match the acknowledged transfers"),
         )
-        told = (
-            ", ".join(f"{count} ended with {reason}" for reason, count in others.items())
-            or "the crash struck none"
-        )
-        if struck and not others:
-            told = f"all reported success, of the {len(struck)} that the crash struck the last after [bold]{span(max(struck))}[/]"
-        self.story.claim(
-            bool(struck) and not others,
-            f"{len(book):,} transfers, each a compare-and-set of two accounts: {told}",
+        if others:
+            outcome = ", ".join(f"{count} ended with {reason}" for reason, count in others.items())
+        elif during_crash_s:
+            outcome = (
+                f"all succeeded, including {len(during_crash_s)} in flight during the crash, "
+                f"which completed within [bold]{span(max(during_crash_s))}[/]"
+            )
+        else:
+            outcome = "none was in flight during the crash"
+        self.narrator.claim(
+            bool(during_crash_s) and not others,
+            f"{len(book):,} transfers, each a compare-and-set of two accounts: {outcome}",
         )
 
-    async def island(self, client: kvclient.AsyncClient) -> None:
-        """An eventual write on a node that cannot reach the others."""
-        story = self.story
+    async def isolated(self, client: kvclient.AsyncClient) -> None:
+        """Show that an isolated node accepts an eventual write, which is applied once the others return."""
+        narrator = self.narrator
         figures = self.figures
         playground = self.playground
-        island, *others = playground.names
-        story.chapter(
-            f"{' and '.join(others)} freeze (SIGSTOP): {island} is alone, and still takes eventual writes"
+        isolated, *others = playground.names
+        narrator.chapter(
+            f"Pause {' and '.join(others)} with SIGSTOP: {isolated} is isolated but accepts eventual writes"
         )
         for name in others:
             playground.pause(name)
         try:
-            async with async_channel(self.transport, playground.node(island).address) as channel:
-                operation_id = await self.write_alone(channel, island, b"island", b"written alone")
-                await self.strong_write_alone(channel, island)
+            async with async_channel(self.transport, playground.node(isolated).address) as channel:
+                operation_id = await self._eventual_put_on(channel, isolated, b"isolated", b"hello")
+                await self._strong_put_without_quorum(channel, isolated)
         finally:
             for name in others:
                 playground.resume(name)
         resumed_at = time.monotonic()
-        story.fact(f"{' and '.join(others)} go on (SIGCONT)")
-        with story.waiting("converging …"):
-            fate = await self.checks.settled(client, operation_id)
+        narrator.fact(f"Resumed {' and '.join(others)} with SIGCONT.")
+        with narrator.waiting("converging …"):
+            status = await self.checks.settled(client, operation_id)
         applied_s = time.monotonic() - resumed_at
-        figures.values |= {"island_state": state_name(fate), "island_converged_s": round(applied_s, 4)}
-        value = await client.get(b"island")
+        figures.values |= {"isolated_state": state_name(status), "isolated_converged_s": round(applied_s, 4)}
+        value = await client.get(b"isolated")
         seen_s = time.monotonic() - resumed_at
-        if story.claim(
-            state_name(fate) == "APPLIED" and value is not None and value.value == b"written alone",
-            f"[bold]{span(applied_s)}[/] later the write is {state_name(fate).lower()}; "
-            f"after [bold]{span(seen_s)}[/] a strong read has seen it",
+        if narrator.claim(
+            state_name(status) == "APPLIED" and value is not None and value.value == b"hello",
+            f"the write is {state_name(status).lower()} after [bold]{span(applied_s)}[/], "
+            f"and a strong read returns it after [bold]{span(seen_s)}[/]",
         ):
             assert value is not None
-            story.fact(f"its place in the history of shard {value.served.shard}: revision {value.revision}")
+            narrator.fact(f"The write has revision {value.revision} in shard {value.served.shard}.")
 
-    async def write_alone(self, channel: grpc.aio.Channel, island: str, key: bytes, value: bytes) -> str:
-        """An eventual write straight to one node, read back there. Returns its operation id."""
+    async def _eventual_put_on(
+        self, channel: grpc.aio.Channel, isolated: str, key: bytes, value: bytes
+    ) -> str:
+        """Send an eventual put directly to one node and read it back there. Return its operation id."""
         stub = kv_pb2_grpc.KVStub(channel)
         began = time.monotonic()
         put: kv_pb2.PutResponse = await stub.Put(
@@ -284,139 +294,147 @@ class Demo:
             timeout=NODE_TIMEOUT_S,
         )
         self.figures.values[f"{key.decode()}_accepted_s"] = round(time.monotonic() - began, 4)
-        self.story.fact(
-            f"eventual put {key.decode()} = {value.decode()!r} on {island}: on its disk and acknowledged after "
-            f"[bold]{span(time.monotonic() - began)}[/]"
+        self.narrator.fact(
+            f"{isolated} wrote the eventual put {key.decode()} = {value.decode()!r} to disk "
+            f"and acknowledged it after [bold]{span(time.monotonic() - began)}[/]."
         )
         get: kv_pb2.GetResponse = await stub.Get(
             kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=NODE_TIMEOUT_S
         )
-        self.story.claim(
+        self.narrator.claim(
             get.found and get.value == value and get.tentative,
-            f"an eventual read on {island} shows it, marked as tentative",
+            f"an eventual read on {isolated} returns the value, marked as tentative",
         )
         return put.operation_id
 
-    async def strong_write_alone(self, channel: grpc.aio.Channel, island: str) -> None:
-        """A strong write without a majority: it must not be acknowledged."""
+    async def _strong_put_without_quorum(self, channel: grpc.aio.Channel, isolated: str) -> None:
+        """Verify that a node without a quorum does not acknowledge a strong put."""
         stub = kv_pb2_grpc.KVStub(channel)
         began = time.monotonic()
         try:
-            await stub.Put(kv_pb2.PutRequest(key=b"island/strong", value=b"?"), timeout=1.0)
-            said = ""
+            await stub.Put(kv_pb2.PutRequest(key=b"isolated/strong", value=b"?"), timeout=1.0)
+            error_code = ""
         except grpc.aio.AioRpcError as error:
-            said = error.code().name
+            error_code = error.code().name
         elapsed_s = time.monotonic() - began
-        self.story.claim(
-            bool(said),
-            f"a strong put there is not acknowledged: there is no majority ({said or 'OK'} after {span(elapsed_s)})",
+        self.narrator.claim(
+            bool(error_code),
+            f"a strong put on {isolated} is not acknowledged without a quorum "
+            f"({error_code or 'OK'} after {span(elapsed_s)})",
         )
 
     async def supersede(self, client: kvclient.AsyncClient) -> None:
-        """An eventual write that loses against a strong one."""
-        story = self.story
+        """Show that an eventual write is superseded by a strong write that it had not seen."""
+        narrator = self.narrator
         figures = self.figures
         playground = self.playground
-        island, *others = playground.names
-        story.chapter("An eventual write that comes too late is superseded, and says so")
+        isolated, *others = playground.names
+        narrator.chapter("Create a conflict: a strong write supersedes an eventual write")
         await self.checks.patiently(lambda: client.put(b"contested", b"before", timeout=NODE_TIMEOUT_S))
         for name in others:
             playground.kill(name)
-        story.fact(f"kill -9 {' and '.join(others)}")
-        async with async_channel(self.transport, playground.node(island).address) as channel:
-            operation_id = await self.write_alone(channel, island, b"contested", b"eventual")
-        playground.pause(island)
+        narrator.fact(f"Killed {' and '.join(others)} with kill -9.")
+        async with async_channel(self.transport, playground.node(isolated).address) as channel:
+            operation_id = await self._eventual_put_on(channel, isolated, b"contested", b"eventual")
+        playground.pause(isolated)
         try:
             began = time.monotonic()
-            with story.waiting(f"starting {' and '.join(others)} …"):
+            with narrator.waiting(f"starting {' and '.join(others)} …"):
                 await asyncio.gather(*(asyncio.to_thread(playground.start, name) for name in others))
                 strong = await self.checks.patiently(
                     lambda: client.put(b"contested", b"strong", timeout=NODE_TIMEOUT_S)
                 )
             majority_s = time.monotonic() - began
             figures.values["majority_back_s"] = round(majority_s, 4)
-            story.fact(
-                f"{island} freezes; {' and '.join(others)} start again, elect leaders, and take a strong put "
-                f"contested = 'strong' as revision {strong.revision}, all within [bold]{span(majority_s)}[/]"
+            narrator.fact(
+                f"Paused {isolated} and restarted {' and '.join(others)}. "
+                f"Within [bold]{span(majority_s)}[/], they elected leaders and "
+                f"committed contested = 'strong' as revision {strong.revision}."
             )
         finally:
-            playground.resume(island)
+            playground.resume(isolated)
         resumed_at = time.monotonic()
-        with story.waiting(f"{island} goes on …"):
-            fate = await self.checks.settled(client, operation_id)
+        with narrator.waiting(f"resuming {isolated} …"):
+            status = await self.checks.settled(client, operation_id)
         settled_s = time.monotonic() - resumed_at
         value = await client.get(b"contested")
-        figures.values |= {"contested_state": state_name(fate), "contested_settled_s": round(settled_s, 4)}
-        story.claim(
-            fate is not None and state_name(fate) == "SUPERSEDED" and fate.superseded_by == strong.revision,
-            f"{island} goes on: [bold]{span(settled_s)}[/] later its write is {state_name(fate).lower()}"
+        figures.values |= {"contested_state": state_name(status), "contested_settled_s": round(settled_s, 4)}
+        narrator.claim(
+            status is not None
+            and state_name(status) == "SUPERSEDED"
+            and status.superseded_by == strong.revision,
+            f"[bold]{span(settled_s)}[/] after {isolated} resumed, its write is {state_name(status).lower()}"
             + (
-                f" by revision {fate.superseded_by} ({fate.reason.name.lower().replace('_', ' ')})"
-                if fate
+                f" by revision {status.superseded_by} ({status.reason.name.lower().replace('_', ' ')})"
+                if status
                 else ""
             ),
         )
-        story.claim(
+        narrator.claim(
             value is not None and value.value == b"strong",
-            "a strong read gives 'strong': the write it had not seen stands",
+            "a strong read returns 'strong': the eventual write did not overwrite it",
         )
 
     async def verify(self, client: kvclient.AsyncClient, load: Load) -> None:
-        """Every acknowledged write is there; the replicas agree."""
-        story = self.story
+        """Verify that no acknowledged write was lost and that all replicas agree."""
+        narrator = self.narrator
         ledger = load.ledger
-        story.chapter("Every acknowledged write is read back")
+        narrator.chapter("Read back every acknowledged write")
         present = {
             item.key: item.value async for item in client.range(prefix="load/", timeout=CONVERGENCE_TIMEOUT_S)
         }
         lost = {
-            kind: [key for key, value in promised.items() if present.get(key) != value]
-            for kind, promised in (("strong", ledger.strong), ("eventual", ledger.eventual))
+            kind: [key for key, value in acknowledged.items() if present.get(key) != value]
+            for kind, acknowledged in (("strong", ledger.strong), ("eventual", ledger.eventual))
         }
-        happened = sum(present.get(key) == value for key, value in ledger.unknown.items())
+        applied = sum(present.get(key) == value for key, value in ledger.unknown.items())
         self.figures.values |= {
             "strong_acknowledged": len(ledger.strong),
             "strong_lost": len(lost["strong"]),
             "eventual_acknowledged": len(ledger.eventual),
             "eventual_lost": len(lost["eventual"]),
             "unknown": len(ledger.unknown),
-            "unknown_happened": happened,
+            "unknown_applied": applied,
             "stale_strong_reads": len(ledger.stale_strong_reads),
         }
-        for kind, promised in (("strong", ledger.strong), ("eventual", ledger.eventual)):
-            missing = f"{len(lost[kind])} lost, as {lost[kind][0].decode()}" if lost[kind] else "none lost"
-            story.claim(not lost[kind], f"{len(promised):,} {kind} puts acknowledged: [bold]{missing}[/]")
-        if ledger.unknown:
-            story.fact(
-                f"{len(ledger.unknown)} strong puts ended as OutcomeUnknown: {happened} of them took effect"
+        for kind, acknowledged in (("strong", ledger.strong), ("eventual", ledger.eventual)):
+            missing = "none lost"
+            if lost[kind]:
+                missing = f"{len(lost[kind])} lost, such as {lost[kind][0].decode()}"
+            narrator.claim(
+                not lost[kind], f"{len(acknowledged):,} {kind} puts acknowledged: [bold]{missing}[/]"
             )
-        story.claim(
+        if ledger.unknown:
+            narrator.fact(
+                f"{len(ledger.unknown)} strong puts raised OutcomeUnknown. Of these, {applied} were applied."
+            )
+        narrator.claim(
             not ledger.stale_strong_reads,
-            f"{len(ledger.stale_strong_reads) or 'no'} strong read missed an acknowledged write",
+            f"{len(ledger.stale_strong_reads) or 'no'} strong reads missed an acknowledged write",
         )
         shards, seconds = await asyncio.to_thread(self.checks.agreement)
         self.figures.values |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
-        story.claim(
+        narrator.claim(
             shards == self.playground.shards,
-            f"in {shards} of {self.playground.shards} shards all replicas have the same state hash",
+            f"all replicas have the same state hash in {shards} of {self.playground.shards} shards",
         )
 
     def table(self, load: Load) -> None:
-        """The latencies of the whole run."""
+        """Print the latencies of the whole run."""
         rows = load.latencies.rows()
-        self.figures.values |= {"operations": load.issued, "in_flight_most": load.in_flight_most}
+        self.figures.values |= {"operations": load.issued, "in_flight_peak": load.in_flight_peak}
         self.figures.values["latency"] = [row._asdict() for row in rows]
-        self.story.chapter("Latencies of the whole run, the crash included")
-        self.story.fact(
-            f"[dim]from the moment an operation was due, so that a stall counts for all it delayed; "
-            f"{load.issued:,} operations, at most {load.in_flight_most} at once[/]"
+        self.narrator.chapter("Latencies of the whole run, including the crash")
+        self.narrator.fact(
+            "[dim]Measured from each operation's scheduled start, so time spent waiting is included. "
+            f"{load.issued:,} operations, at most {load.in_flight_peak} in flight.[/]"
         )
-        self.story.latencies(rows)
+        self.narrator.latencies(rows)
 
 
-def state_name(fate: kvclient.OperationResult | None) -> str:
-    """What became of an eventual write, in a word."""
-    return fate.state.name if fate is not None else "UNKNOWN"
+def state_name(status: kvclient.OperationResult | None) -> str:
+    """Return the name of an eventual write's state, or "UNKNOWN" if no status was received."""
+    return status.state.name if status is not None else "UNKNOWN"
 
 
 def run_demo(
@@ -426,23 +444,33 @@ def run_demo(
     directory: Path | None = None,
     base_port: int | None = None,
 ) -> None:
-    """Run the demo in a directory of its own, or in `directory`, whose files are kept. `transport`: of daemons and clients;
-    empty: what they take by themselves. `base_port`: of the daemons; else free ones. Raises Failure if a claim failed.
+    """Run the demo and stop its cluster afterwards.
+
+    Args:
+        json_path: A file to write the claims and measurements to.
+        transport: The gRPC implementation of the nodes and clients. Empty selects the default.
+        directory: The directory for the cluster's files, which are then kept. By default, the demo uses a
+            temporary directory and keeps it only after a failure.
+        base_port: The port of the first node. By default, the demo picks free ports, or uses the playground's
+            default if `directory` is given.
+
+    Raises:
+        CliError: A claim failed.
     """
-    story = Story()
-    story.title(
-        "kvnode: a replicated key-value store, at work",
-        f"{NODES} daemons as processes of their own, on this machine's disk. Every number below was measured in this run.",
+    narrator = Story()
+    narrator.title(
+        "kvnode demo: a replicated key-value store under load and failures",
+        f"{NODES} nodes run as separate processes on this machine. All numbers are measured during this run.",
     )
-    place = directory or Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
+    cluster_dir = directory or Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
     playground = Playground.create(
-        place,
+        cluster_dir,
         NODES,
         base_port or (None if directory else free_base_port(NODES)),
         shards=SHARDS,
         transport=transport or None,
     )
-    demo = Demo(playground, story, transport)
+    demo = Demo(playground, narrator, transport)
     is_interrupted = False
     try:
         asyncio.run(demo.run())
@@ -450,33 +478,34 @@ def run_demo(
         is_interrupted = True
         raise
     except (kvclient.KvError, grpc.RpcError, PlaygroundError) as error:
-        story.claim(False, f"the run broke off: {escape(str(error))}")
+        narrator.claim(False, f"the demo was aborted: {escape(str(error))}")
     finally:
         for node in playground.nodes:
             if node.state == "died":
-                story.claim(
+                narrator.claim(
                     False,
-                    f"{node.name} kept running; its last words:\n{escape(playground.log_tail(node.name, 1))}",
+                    f"{node.name} exited unexpectedly; its last log line:\n"
+                    f"{escape(playground.log_tail(node.name, 1))}",
                 )
         playground.down()
         if is_interrupted and directory is None:
-            shutil.rmtree(place)
+            shutil.rmtree(cluster_dir)
         if json_path is not None:
-            claims = [{"held": ok, "claim": text} for ok, text in story.claims]
+            claims = [{"passed": ok, "claim": text} for ok, text in narrator.claims]
             figures = {
-                "seconds": round(story.seconds, 3),
-                "held": story.held,
+                "seconds": round(narrator.seconds, 3),
+                "passed": narrator.held,
                 "claims": claims,
                 **demo.figures.values,
             }
             json_path.write_text(json.dumps(figures, indent=2) + "\n")
-    story.end()
-    if not story.held:
+    narrator.end()
+    if not narrator.held:
         raise CliError(
             ExitCode.PLAYGROUND,
             "CLAIM_FAILED",
-            "the demo did not show what it claims",
-            f"logs and data are in {place}",
+            "the demo could not verify all of its claims",
+            f"logs and data are in {cluster_dir}",
         )
     if directory is None:
-        shutil.rmtree(place)
+        shutil.rmtree(cluster_dir)

@@ -1,8 +1,8 @@
-"""The demo's transfers: transactions over two shards, one after another, whatever becomes of the nodes.
+"""The demo's bank workload: cross-shard transfers between accounts, and an auditor that checks the total.
 
-Owns some pairs of accounts, a teller for each, an auditor, and the book of what they were told. A transfer is a compare-and-set
-of both accounts of a pair, which only its teller writes: a comparison fails only if a transfer took place twice, or not though
-it was acknowledged. A sum other than the opening one is a transfer by half.
+Each teller task is the only writer of one pair of accounts, and each transfer is a compare-and-set of both. A
+comparison can therefore fail only if a transfer was applied twice or an acknowledged transfer was lost. A
+wrong total means that a transfer was not atomic.
 """
 
 from __future__ import annotations
@@ -19,45 +19,47 @@ if TYPE_CHECKING:
     from kvclient import AsyncClient, PutResult, TxnResult, Value
 
 TELLERS = 4
-OPENING = 1_000
-"""What is in each account at first."""
-TOTAL = 2 * TELLERS * OPENING
+OPENING_BALANCE = 1_000
+"""The opening balance of each account."""
+TOTAL = 2 * TELLERS * OPENING_BALANCE
 TELLER_PAUSE_S = 0.2
 AUDITOR_PAUSE_S = 0.1
-"""They are not to be the load."""
-VOLLEY_S_MAX = 5.0
-"""For those under way to end before all begin at once."""
-VOLLEYS_MAX = 20
-"""Until one is in the middle of it."""
+"""The pauses keep this workload small compared with the main load."""
+BURST_WAIT_S_MAX = 5.0
+"""The time that a burst waits for earlier transfers to complete."""
+BURSTS_MAX = 20
+"""The number of bursts to try at most in order to catch a transfer in flight."""
 SUCCESS = "success"
 
 
 class Transfer(NamedTuple):
-    """One transfer; monotonic seconds."""
+    """A completed transfer, with its start and end on the monotonic clock."""
 
     began: float
     ended: float
     reported: str
-    """SUCCESS, or what else its client was told."""
+    """SUCCESS, or the reason of the failure that the client saw."""
 
     @property
     def seconds(self) -> float:
-        """How long it took."""
+        """The duration of the transfer."""
         return self.ended - self.began
 
 
 class Pair:
-    """Two accounts on different shards, as their teller knows them."""
+    """Two accounts on different shards, with their last acknowledged balances and revisions."""
 
     def __init__(self, client: AsyncClient, keys: tuple[str, str]) -> None:
         self.keys = keys
-        self.balances = [OPENING, OPENING]
+        self.balances = [OPENING_BALANCE, OPENING_BALANCE]
         self.revisions = [0, 0]
         self._client = client
 
     async def transfer(self, amount: int) -> str:
-        """Move an amount from the first to the second. Returns what was reported. Raises KvError if it was refused, so that
-        nothing was done.
+        """Move `amount` from the first account to the second. Return SUCCESS or the reason of the failure.
+
+        Raises:
+            KvError: The transaction was rejected and had no effect.
         """
         from kvclient import Key, OutcomeUnknown, Put
 
@@ -72,17 +74,18 @@ class Pair:
             return error.reason
         if not result.succeeded:
             return "COMPARE_FAILED"
-        self.balances, self.revisions = balances, revisions_of(result)
+        self.balances = balances
+        self.revisions = revisions_of(result)
         return SUCCESS
 
 
 class Transfers:
-    """Money on its way, and somebody who counts it."""
+    """Runs the tellers and the auditor, and records their results."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.book: list[Transfer] = []
         self.refusals: Counter[str] = Counter()
-        """After which a transfer was tried again, by reason."""
+        """The number of rejected attempts, by reason. Rejected transfers are retried."""
         self.audits = 0
         self.wrong_sums = list[int]()
         self.pairs: list[Pair] = []
@@ -92,10 +95,10 @@ class Transfers:
         self._idle = asyncio.Event()
         self._idle.set()
         self._may_begin.set()
-        self._under_way = 0
+        self._in_flight = 0
 
     async def open(self) -> None:
-        """Find pairs of an account in the busy shard and one elsewhere, and fill all at once."""
+        """Create the accounts in one transaction. Each pair has one account on the busy shard."""
         from kvclient import Put
 
         busy = (await self._client.locate(f"account/{BUSY_TAG}")).shard
@@ -106,7 +109,7 @@ class Transfers:
                 self.pairs.append(Pair(self._client, (f"account/{BUSY_TAG}/{number}", f"account/{number}")))
         result = (
             await self._client.txn()
-            .then(*(Put(key, str(OPENING)) for pair in self.pairs for key in pair.keys))
+            .then(*(Put(key, str(OPENING_BALANCE)) for pair in self.pairs for key in pair.keys))
             .run()
         )
         revisions = revisions_of(result)
@@ -114,49 +117,50 @@ class Transfers:
             pair.revisions = revisions[2 * position : 2 * position + 2]
 
     async def run(self) -> None:
-        """Transfer and audit until `stop`."""
-        await asyncio.gather(self._audit(), *map(self._tell, self.pairs))
+        """Run the tellers and the auditor until `stop` is called."""
+        await asyncio.gather(self._audit(), *map(self._run_teller, self.pairs))
 
     def stop(self) -> None:
-        """What is under way is the last."""
+        """Make the tellers and the auditor exit after their current transaction."""
         self._stop.set()
         self._may_begin.set()
 
     async def volley(self) -> None:
-        """Let all tellers begin at once, and wait until they are in the middle of it. On a busy machine the wait may last
-        longer than all the transfers: then once more.
+        """Start a transfer on all tellers at once, and return while at least one is in flight.
+
+        On a busy machine, all transfers may complete before this task wakes up. It then starts another burst.
         """
-        for _ in range(VOLLEYS_MAX):
+        for _ in range(BURSTS_MAX):
             self._may_begin.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._idle.wait(), VOLLEY_S_MAX)
+                await asyncio.wait_for(self._idle.wait(), BURST_WAIT_S_MAX)
             usual_s = min((transfer.seconds for transfer in self.book[-TELLERS:]), default=0.0)
             await asyncio.sleep(TELLER_PAUSE_S)
             self._may_begin.set()
             await asyncio.sleep(usual_s / 3)
-            if self._under_way:
+            if self._in_flight:
                 return
 
     async def balanced(self) -> bool:
-        """Whether the accounts hold what the tellers' books say."""
+        """Return True if the stored balances match the acknowledged transfers."""
         return await self._read() == [balance for pair in self.pairs for balance in pair.balances]
 
-    async def _tell(self, pair: Pair) -> None:
+    async def _run_teller(self, pair: Pair) -> None:
         while not self._stop.is_set():
             await self._may_begin.wait()
             began = time.monotonic()
-            self._under_way += 1
+            self._in_flight += 1
             self._idle.clear()
-            reported = await self._until_reported(pair)
-            self._under_way -= 1
-            if not self._under_way:
+            reported = await self._transfer_with_retries(pair)
+            self._in_flight -= 1
+            if not self._in_flight:
                 self._idle.set()
             if reported:
                 self.book.append(Transfer(began, time.monotonic(), reported))
             await asyncio.sleep(TELLER_PAUSE_S)
 
-    async def _until_reported(self, pair: Pair) -> str:
-        """A transfer, again and again while it is refused; empty: it was refused to the last, when all stops."""
+    async def _transfer_with_retries(self, pair: Pair) -> str:
+        """Retry a transfer while it is rejected. Return its outcome, or "" if the workload stopped first."""
         from kvclient import KvError
 
         while True:
@@ -172,7 +176,7 @@ class Transfers:
         from kvclient import KvError
 
         while not self._stop.is_set():
-            with contextlib.suppress(KvError):  # no answer is not a wrong answer
+            with contextlib.suppress(KvError):  # A failed read says nothing about the total.
                 total = sum(await self._read())
                 self.audits += 1
                 if total != TOTAL:
@@ -180,7 +184,7 @@ class Transfers:
             await asyncio.sleep(AUDITOR_PAUSE_S)
 
     async def _read(self) -> list[int]:
-        """All balances, in one read-only transaction."""
+        """Read all balances in one read-only transaction."""
         from kvclient import Get
 
         result = await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).run()
@@ -188,5 +192,5 @@ class Transfers:
 
 
 def revisions_of(result: TxnResult) -> list[int]:
-    """Of what a transaction put."""
+    """Return the revisions written by a transaction that consists only of puts."""
     return [put.revision for put in cast("tuple[PutResult, ...]", result.results)]

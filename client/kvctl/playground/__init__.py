@@ -1,1 +1,1 @@
-"""Clusters of daemons on this machine: their files, their processes, and when they serve."""
+"""The playground: a local cluster of kvnode processes for experiments, tests and the demo."""

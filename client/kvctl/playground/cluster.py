@@ -1,9 +1,10 @@
-"""A cluster of real daemons on this machine, for trying things, for tests and for the demo.
+"""Creates and controls a playground, a cluster of kvnode processes on this machine.
 
-Owns: starting and ending the nodes' processes, and knowing when the cluster serves. Prints nothing, and never touches a
-process that it did not start itself (see `kvctl.playground.process`). Everything is blocking; durations are seconds.
+All methods block, and all durations are in seconds. A playground only signals processes that it started (see
+`kvctl.playground.process`).
 
-    with Playground.create("/tmp/demo", nodes=3, base_port=7401) as playground:   # up, and down at the end
+Example:
+    with Playground.create("/tmp/demo", nodes=3, base_port=7401) as playground:
         playground.kill("n1")
         playground.start("n1")
 """
@@ -44,43 +45,47 @@ __all__ = ["Node", "NodeStatus", "Playground", "PlaygroundError", "free_base_por
 
 UP_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.05
-WAITING_SAID_AFTER_S = 3.0
+JOIN_GRACE_PERIOD_S = 3.0
 
 
 @dataclass(frozen=True)
 class Node:
-    """A node at one moment."""
+    """A snapshot of one node's address, process state and files."""
 
     name: str
     address: str
-    """"host:port"."""
+    """The listen address, as "host:port"."""
     state: str
-    """running, paused, stopped (by us), or died (by itself)."""
+    """One of "running", "paused", "stopped" (on request) and "died" (exited unexpectedly)."""
     pid: int | None
-    """While running or paused."""
+    """The process id, or None if the node has no process."""
     uptime_s: float | None
     config_path: Path
     log_path: Path
     data_path: Path
     zone: str
-    """Empty: a place of its own."""
+    """The node's zone, or an empty string if it has none."""
 
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """A node, and what it says about itself if it answers."""
+    """A node together with its response to a status request, if it responded."""
 
     node: Node
     answer: cluster_pb2.StatusResponse | None
     failure: CliError | None = None
-    """The reason why a running node gave no answer."""
+    """The reason why a running node did not respond."""
 
 
 class Playground:
-    """A playground in a directory. Its state is on disk: any number of objects and processes may look at it at once."""
+    """A local cluster whose state is stored in a directory.
+
+    Several objects and processes may use the same directory concurrently. As a context manager, a playground
+    starts all nodes on entry and stops them on exit.
+    """
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
-        """Open an existing playground. Raises PlaygroundError if there is none."""
+        """Open an existing playground. Raise PlaygroundError if `directory` does not contain one."""
         self._files = PlaygroundFiles(Path(directory).resolve())
         self._files.load()
         self._daemons = Daemons(self._files)
@@ -98,13 +103,26 @@ class Playground:
         settings: Mapping[str, Any] | None = None,
         command: Sequence[str] | None = None,
     ) -> Self:
-        """Lay out a cluster, without starting it, or open the one that is there.
+        """Create the files of a new cluster without starting it, or open the cluster in `directory`.
 
-        Node i (n1, n2, ...) listens on 127.0.0.1, port `base_port` + i - 1. `zones` lays the nodes out over so many, z1, z2,
-        ..., in turn. `settings` is additional configuration for all nodes, flat ("election.timeout_ms_min": 500) or nested;
-        None takes one back. kvnode judges them before anything is written. Defaults: 3 nodes, port 7401, 8 shards, no zones,
-        kvnode's own transport. Of an existing cluster only transport and settings can change, from a node's next start on.
-        Raises PlaygroundError.
+        For an existing cluster, only `transport`, `settings` and `command` can change. They take effect when
+        a node next starts.
+
+        Args:
+            directory: The directory for the configuration, logs and data of all nodes.
+            nodes: The number of nodes, which are named n1, n2 and so on. Defaults to 3.
+            base_port: The port of n1 on 127.0.0.1. The other nodes use the following ports. Defaults to 7401.
+            shards: The number of shards. Defaults to 8.
+            zones: The number of zones (z1, z2, ...) to assign the nodes to, round-robin. Defaults to none.
+            transport: The gRPC implementation, "kvwire" or "grpcio". Defaults to kvnode's default.
+            settings: Extra settings for all nodes, either flat ("election.timeout_ms_min": 500) or nested. A
+                value of None removes a setting. kvnode validates them before any file is written.
+            command: The command that starts a node instead of the installed kvnode. `{config}` is replaced by
+                the path of the configuration file.
+
+        Raises:
+            PlaygroundError: An argument is invalid or conflicts with the existing cluster, or the directory
+                is not usable.
         """
         files = PlaygroundFiles(Path(directory).resolve())
         flat = flatten(settings or {})
@@ -135,7 +153,7 @@ class Playground:
             files.save(record)
         return cls(files.directory)
 
-    # What there is.
+    # Inspection.
 
     @property
     def directory(self) -> Path:
@@ -144,50 +162,50 @@ class Playground:
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's identity, minted at its creation."""
+        """The cluster id, generated when the playground was created."""
         return self._files.load().cluster_id
 
     @property
     def shards(self) -> int:
-        """Number of shards."""
+        """The number of shards."""
         return self._files.load().shards
 
     @property
     def names(self) -> list[str]:
-        """The nodes' names: n1, n2, ..."""
+        """The names of all nodes."""
         return list(self._files.load().nodes)
 
     @property
     def endpoints(self) -> list[str]:
-        """Every node's "host:port", running or not."""
+        """The "host:port" address of every node, including nodes that are not running."""
         return [node.address for node in self._files.load().nodes.values()]
 
     @property
     def uri(self) -> str:
-        """What `kvclient.connect` takes."""
+        """The URI to pass to `kvclient.connect`."""
         return "kv://" + ",".join(self.endpoints)
 
     @property
     def nodes(self) -> list[Node]:
-        """All nodes, as they are now."""
+        """The current state of all nodes."""
         return [self._node(name, node) for name, node in self._files.load().nodes.items()]
 
     def node(self, name: str) -> Node:
-        """A node, as it is now. Raises PlaygroundError if there is no such node."""
+        """Return the current state of a node. Raise PlaygroundError if there is no such node."""
         return self._node(name, record_of(self._files.load(), name))
 
     def log_tail(self, name: str, lines_max: int = 15) -> str:
-        """The last lines in a node's log, of all its processes."""
+        """Return the last lines of a node's log, which may include output from earlier starts."""
         return self._files.log_tail(name, lines_max)
 
     def status(self, timeout_s: float = 1.0) -> list[NodeStatus]:
-        """All nodes, with `Cluster.Status` of those that answer within `timeout_s`."""
+        """Return all nodes, each with its `Cluster.Status` response if one arrives within `timeout_s`."""
         nodes = self.nodes
         with self._probe() as probe:
             answers = probe.status([node.name for node in nodes if node.state == "running"], timeout_s)
         return [NodeStatus(node, answers.get(node.name), probe.failures.get(node.name)) for node in nodes]
 
-    # The whole cluster.
+    # Operations on the whole cluster.
 
     def __enter__(self) -> Self:
         try:
@@ -203,10 +221,14 @@ class Playground:
         self.down()
 
     def up(self, timeout_s: float = UP_TIMEOUT_S) -> list[str]:
-        """Start what does not run, resume what is paused, and wait until the cluster serves. Returns the names started.
+        """Start stopped nodes, resume paused nodes, and wait until the cluster is ready.
 
-        Raises PlaygroundError if a daemon cannot be started or dies (those started by this call are stopped again), or the time
-        is up (they go on, and so does the next call).
+        Returns:
+            The names of the nodes that this call started.
+
+        Raises:
+            PlaygroundError: A node failed to start or died, in which case the nodes that this call started
+                are stopped again. Or the timeout expired, in which case they keep running.
         """
         started: list[str] = []
         try:
@@ -218,15 +240,16 @@ class Playground:
                         started.append(name)
             self.wait_serving(timeout_s)
         except PlaygroundError as error:
-            if not error.goes_on:
+            if not error.in_progress:
                 self._daemons.end(started, STOP_TIMEOUT_S)
             raise
         return started
 
     def down(self, *, purge: bool = False, timeout_s: float = STOP_TIMEOUT_S) -> dict[str, float]:
-        """Stop all nodes at once; one that does not end within `timeout_s` is killed. Returns the seconds each one took.
+        """Stop all nodes in parallel, and return the seconds that each took to exit.
 
-        The data stay, unless `purge`: then everything that the playground wrote is removed.
+        A node that is still running after `timeout_s` is killed. With `purge`, all files of the playground
+        are deleted as well.
         """
         seconds = self._daemons.end(self.names, timeout_s)
         if purge:
@@ -238,75 +261,98 @@ class Playground:
         return seconds
 
     def wait_serving(self, timeout_s: float = UP_TIMEOUT_S) -> float:
-        """Wait until every running node answers and all of them know the same leader of every shard. Returns the seconds.
+        """Wait until all running nodes respond and agree on the leader of every shard.
 
-        Nodes that were stopped, killed or paused on purpose are left out. Raises PlaygroundError if one has died by itself,
-        or the time is up.
+        Nodes that were deliberately stopped, killed or paused are ignored.
+
+        Returns:
+            The seconds waited.
+
+        Raises:
+            PlaygroundError: A node died, or the timeout expired.
         """
         from kvctl.remote.probe import missing_to_serve
 
         def check(probe: ClusterProbe) -> list[str]:
-            names = [node.name for node in self._living()]
-            return missing_to_serve(names, probe.topology(names), self.shards) if names else ["no node runs"]
+            names = [node.name for node in self._running_nodes()]
+            if not names:
+                return ["no node is running"]
+            return missing_to_serve(names, probe.topology(names), self.shards)
 
-        return self._wait(check, timeout_s, "the cluster does not serve")
+        return self._wait(check, timeout_s, "the cluster is not ready")
 
     def wait_caught_up(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
-        """Wait until a node has applied, in every shard, what the shard's leader had applied. Returns the seconds."""
+        """Wait until a node has applied as much as the leader in every shard. Return the seconds waited."""
         from kvctl.remote.probe import shards_behind
 
         def check(probe: ClusterProbe) -> list[str]:
-            others = [node.name for node in self._living() if node.name != name]
-            statuses = probe.status(others) | probe.status(
-                [name]
-            )  # leaders first: what they had is what counts
+            others = [node.name for node in self._running_nodes() if node.name != name]
+            # Query the other nodes first, because their positions keep advancing under load.
+            statuses = probe.status(others) | probe.status([name])
             if name not in statuses:
-                return [f"{name} does not answer"]
+                return [f"{name} is not responding"]
             return [f"{name} is behind in shard {shard}" for shard in shards_behind(name, statuses)]
 
         return self._wait(check, timeout_s, f"{name} has not caught up")
 
     def wait_removed(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
-        """Wait until the other nodes do not know a node any more. Returns the seconds."""
+        """Wait until no other node lists `name` as a member. Return the seconds waited."""
 
         def check(probe: ClusterProbe) -> list[str]:
             views = probe.topology(
                 [node.name for node in self.nodes if node.name != name and node.state == "running"]
             )
-            holders = [
-                one for one, view in views.items() if any(member.name == name for member in view.members)
+            if not views:
+                return ["no other node is responding"]
+            return [
+                f"{other} still lists {name} as a member"
+                for other, view in views.items()
+                if any(member.name == name for member in view.members)
             ]
-            return [f"{one} still knows {name}" for one in holders] if views else ["no other node answers"]
 
-        return self._wait(check, timeout_s, f"{name} has not left")
+        return self._wait(check, timeout_s, f"{name} has not left the cluster")
 
-    # One node.
+    # Operations on single nodes.
 
-    def start(self, name: str, timeout_s: float = UP_TIMEOUT_S, *, is_invited: bool = False) -> float:
-        """Start a node, and wait until it answers. Returns the seconds; a running node is left alone.
+    def start(self, name: str, timeout_s: float = UP_TIMEOUT_S, *, expect_join: bool = False) -> float:
+        """Start a node unless it is running, and wait until it responds.
 
-        Raises PlaygroundError if it dies, or the time is up; soon, if it waits for somebody to take it in: it goes on then.
+        Args:
+            name: The node to start.
+            timeout_s: The seconds to wait for a response.
+            expect_join: Keep waiting while the node waits to join the cluster. Pass True if the node has been
+                added with `kvctl node add`.
+
+        Returns:
+            The seconds until the node responded.
+
+        Raises:
+            PlaygroundError: The node died or the timeout expired. Without `expect_join`, it is also raised if
+                the node is still waiting to join after a few seconds. The node then keeps running.
         """
         began = time.monotonic()
         with self._files.changing() as record:
             if name in record.nodes:
-                self._files.write_config(record, name)  # (Who its peers are: others may have come since.)
+                # The membership may have changed since the file was written.
+                self._files.write_config(record, name)
             self._daemons.start(record, name)
 
         def check(probe: ClusterProbe) -> list[str]:
-            if self._living([name]) and probe.status([name]):
+            if self._running_nodes([name]) and probe.status([name]):
                 return []
-            is_late = not is_invited and time.monotonic() - began > WAITING_SAID_AFTER_S
-            if is_late and (waiting := probe.waiting([name])):
-                raise PlaygroundError(f"{name} runs, and waits: {waiting[name]}", goes_on=True)
-            return [f"{name} does not answer"]
+            is_overdue = not expect_join and time.monotonic() - began > JOIN_GRACE_PERIOD_S
+            if is_overdue and (waiting := probe.waiting([name])):
+                raise PlaygroundError(f"{name} is running but not ready: {waiting[name]}", in_progress=True)
+            return [f"{name} is not responding"]
 
-        self._wait(check, timeout_s, f"{name} does not serve")
+        self._wait(check, timeout_s, f"{name} is not ready")
         return time.monotonic() - began
 
     def add(self, zone: str | None = None) -> str:
-        """Lay out and start one more node, which waits to be taken in (`kvctl node add`): in `zone`, or in the one with the
-        fewest nodes, if the playground has any. Returns its name.
+        """Create and start a new node, and return its name.
+
+        The node waits until it is added to the cluster, for example with `kvctl node add`. If the playground
+        has zones, `zone` defaults to the one with the fewest nodes.
         """
         with self._files.changing() as record:
             name, node = next_node(record, zone)
@@ -320,102 +366,109 @@ class Playground:
         return name
 
     def forget(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """End a node that the cluster has let go, and remove what it wrote."""
+        """Stop a node that has been removed from the cluster, and delete its files."""
         self._daemons.end([name], timeout_s)
         with self._files.changing() as record:
             del record.nodes[name]
         shutil.rmtree(self._files.node_directory(name), ignore_errors=True)
 
     def stop(self, name: str, timeout_s: float = STOP_TIMEOUT_S) -> float:
-        """Stop a node gracefully (SIGTERM), also a paused one. Returns the seconds it took.
+        """Stop a running or paused node with SIGTERM, and return the seconds that it took to exit.
 
-        Raises PlaygroundError if it still runs after `timeout_s`.
+        Raises:
+            PlaygroundError: The node is still running after `timeout_s`.
         """
         return self.stop_all([name], timeout_s)[name]
 
     def stop_all(self, names: Iterable[str], timeout_s: float = STOP_TIMEOUT_S) -> dict[str, float]:
-        """Stop several nodes at once; otherwise as `stop`."""
+        """Stop several nodes in parallel, like `stop`, and return the seconds that each took to exit."""
         results = self._daemons.signal_end(names, signal.SIGTERM, timeout_s)
         for name, (_, ended) in results.items():
             if not ended:
                 raise PlaygroundError(
-                    f"{name} (pid {self.node(name).pid}) still runs {timeout_s:.0f} s after SIGTERM",
-                    hint=f"end it hard: kvctl cluster kill {name} --dir {self.directory}",
+                    f"{name} (pid {self.node(name).pid}) is still running {timeout_s:.0f} s after SIGTERM",
+                    hint=f"force it to exit: kvctl cluster kill {name} --dir {self.directory}",
                     log_tail=self.log_tail(name),
                 )
         return {name: seconds for name, (seconds, _) in results.items()}
 
     def kill(self, name: str) -> float:
-        """End a node at once (SIGKILL), as a crash would. Returns the seconds until the kernel had cleaned up."""
+        """Kill a node with SIGKILL to simulate a crash. Return the seconds until its process was gone."""
         return self.kill_all([name])[name]
 
     def kill_all(self, names: Iterable[str]) -> dict[str, float]:
-        """End several nodes at once, as a power failure would."""
+        """Kill several nodes at the same time, and return the seconds until each process was gone."""
         results = self._daemons.signal_end(names, signal.SIGKILL, STOP_TIMEOUT_S)
         return {name: seconds for name, (seconds, _) in results.items()}
 
     def pause(self, name: str) -> None:
-        """Freeze a node (SIGSTOP): it keeps its connections and says nothing. Raises PlaygroundError if it does not run."""
+        """Pause a node with SIGSTOP, so that it keeps its connections open but does not respond.
+
+        Raises:
+            PlaygroundError: The node is not running.
+        """
         self._daemons.freeze(name, signal.SIGSTOP, ProcessState.PAUSED)
 
     def resume(self, name: str) -> None:
-        """Let a frozen node go on (SIGCONT). Raises PlaygroundError if it does not run."""
+        """Resume a paused node with SIGCONT. Raise PlaygroundError if the node has no process."""
         self._daemons.freeze(name, signal.SIGCONT, ProcessState.RUNNING)
 
-    # Inside.
+    # Helpers.
 
     def _node(self, name: str, record: NodeRecord) -> Node:
         paths = (self._files.config_path(name), self._files.log_path(name), self._files.data_path(name))
-        living = ProcessState.GONE
+        process_state = ProcessState.GONE
         if record.process is not None:
-            living = process.state_of(record.process)
-        if living is ProcessState.GONE or record.process is None:
+            process_state = process.state_of(record.process)
+        if process_state is ProcessState.GONE or record.process is None:
             state = "stopped" if record.process is None else "died"
             pid = None
             uptime_s = None
         else:
-            state = living.value
+            state = process_state.value
             pid = record.process.pid
             uptime_s = process.age_s(record.process)
         return Node(name, record.address, state, pid, uptime_s, *paths, record.zone)
 
-    def _living(self, names: Iterable[str] | None = None) -> list[Node]:
-        """The nodes that should answer now. Raises PlaygroundError, with the end of its log, if one died by itself."""
+    def _running_nodes(self, names: Iterable[str] | None = None) -> list[Node]:
+        """Return the running nodes. Raise PlaygroundError, with an excerpt of its log, if a node died."""
         wanted = None if names is None else set(names)
         nodes = [node for node in self.nodes if wanted is None or node.name in wanted]
         for node in nodes:
             if node.state == "died":
                 raise PlaygroundError(
-                    f"{node.name} ({node.address}) died",
-                    hint=f"the whole log: {node.log_path}",
-                    log_tail=self._files.last_words(node.name) or "(it wrote nothing)",
+                    f"{node.name} ({node.address}) exited unexpectedly",
+                    hint=f"see the full log: {node.log_path}",
+                    log_tail=self._files.last_words(node.name) or "(the log is empty)",
                 )
         return [node for node in nodes if node.state == "running"]
 
     def _probe(self) -> ClusterProbe:
-        from kvctl.remote.probe import ClusterProbe  # gRPC is slow to import, and stop and kill do without
+        # Imported lazily, because gRPC is slow to import and `stop` and `kill` do not need it.
+        from kvctl.remote.probe import ClusterProbe
 
         return ClusterProbe({name: node.address for name, node in self._files.load().nodes.items()})
 
-    def _wait(self, check: Callable[[ClusterProbe], list[str]], timeout_s: float, what: str) -> float:
+    def _wait(self, check: Callable[[ClusterProbe], list[str]], timeout_s: float, problem: str) -> float:
         began = time.monotonic()
         with self._probe() as probe:
             while missing := check(probe):
                 for name, failure in probe.failures.items():
                     if failure.is_denial:
                         raise PlaygroundError(
-                            f"{name} runs, but denies access: {failure.message}",
+                            f"{name} is running but denied access: {failure.message}",
                             hint=failure.hint,
-                            goes_on=True,
+                            in_progress=True,
                         )
                 if time.monotonic() - began > timeout_s:
                     missing += [
                         failure.message for failure in probe.failures.values() if failure.label != NO_ANSWER
                     ]
                     raise PlaygroundError(
-                        f"{what} after {timeout_s:.0f} s: {'; '.join(missing)}",
-                        hint=f"kvctl cluster status --dir {self.directory}; the nodes' logs: {self.directory}/*/log.jsonl",
-                        goes_on=True,
+                        f"{problem} after {timeout_s:.0f} s: {'; '.join(missing)}",
+                        hint=f"run kvctl cluster status --dir {self.directory}, "
+                        f"or see the logs in {self.directory}/*/log.jsonl",
+                        in_progress=True,
                     )
                 time.sleep(POLL_INTERVAL_S)
         return time.monotonic() - began

@@ -1,4 +1,4 @@
-"""Which playground was started last: the default of later commands."""
+"""Remembers the most recently started playground, which later commands use by default."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from pathlib import Path
 
 
 def playground_endpoints(directory: Path) -> list[str]:
-    """The addresses of a playground's nodes. Raises PlaygroundError."""
+    """Return the addresses of a playground's nodes. Raise PlaygroundError if it cannot be loaded."""
     from kvctl.playground.files import PlaygroundFiles
 
     return [node.address for node in PlaygroundFiles(directory.resolve()).load().nodes.values()]
 
 
 def state_directory() -> Path:
-    """Where kvctl remembers things between two calls (XDG base directories). Raises FileNotFoundError where nobody is at home:
-    a container's user may have neither HOME nor an entry in passwd.
+    """Return the XDG state directory in which kvctl keeps data between invocations.
+
+    Raises:
+        FileNotFoundError: There is no home directory. A container's user may have neither HOME nor an entry
+            in /etc/passwd.
     """
     try:
         return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "kvctl"
@@ -26,7 +29,7 @@ def state_directory() -> Path:
 
 
 def last_playground() -> Path | None:
-    """The directory of the playground last started, if it still is one."""
+    """Return the directory of the most recently started playground, or None if it no longer exists."""
     try:
         directory = Path(json.loads((state_directory() / "last-playground.json").read_text())["directory"])
     except (OSError, ValueError, KeyError, TypeError):
@@ -35,7 +38,7 @@ def last_playground() -> Path | None:
 
 
 def remember_playground(directory: Path) -> bool:
-    """Make a playground the default of later commands. Returns whether that was possible; it is a convenience."""
+    """Make a playground the default for later commands. Return False if that could not be saved."""
     try:
         state_directory().mkdir(parents=True, exist_ok=True)
         (state_directory() / "last-playground.json").write_text(
@@ -47,7 +50,7 @@ def remember_playground(directory: Path) -> bool:
 
 
 def forget_playground(directory: Path) -> None:
-    """The playground is gone: it is nobody's default any more."""
+    """Clear the default playground if it is `directory`."""
     try:
         path = state_directory() / "last-playground.json"
         if json.loads(path.read_text())["directory"] == str(directory):
@@ -57,12 +60,17 @@ def forget_playground(directory: Path) -> None:
 
 
 def directory_of(given: Path | None) -> Path:
-    """--dir, else the playground last started, else a directory of kvctl's own. Raises PlaygroundError where there is none."""
+    """Return `given` (--dir), or else the most recently started playground, or else the default directory.
+
+    Raises:
+        PlaygroundError: The default directory is needed, but there is no home directory.
+    """
     from kvctl.playground.files import PlaygroundError
 
     try:
         return given or last_playground() or state_directory() / "playground"
     except FileNotFoundError:
         raise PlaygroundError(
-            "there is no home directory for the playground", hint="name a directory: --dir DIR"
+            "cannot choose a directory for the playground: there is no home directory",
+            hint="specify a directory with --dir DIR",
         ) from None

@@ -1,7 +1,6 @@
-"""The daemons of a playground: starting, signalling and ending their processes.
+"""Starts, signals and stops the kvnode processes of a playground, and records them in `cluster.json`.
 
-Owns `cluster.json`'s record of each node's process. Asks the nodes nothing (that is `kvctl.remote.probe`), and so knows only
-whether a process is there, not whether it serves.
+This module only knows whether a process exists. `kvctl.remote.probe` checks whether it serves requests.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from kvctl.playground.files import HOST, ClusterRecord, PlaygroundError, Playgro
 from kvctl.playground.process import ProcessId, ProcessState
 
 STOP_TIMEOUT_S = 15.0
-"""A graceful stop hands leadership over and flushes; longer than this is a hang."""
+"""The time allowed for a graceful stop, which transfers leadership and flushes data to disk."""
 DAEMON = (sys.executable, "-m", "kvnode", "run", "--config", "{config}")
 
 CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--settings-only", "--config", "{config}")
@@ -32,7 +31,10 @@ PORTS = range(17_000, 32_000)
 
 
 def environment() -> dict[str, str]:
-    """What daemons inherit. It beats their files: another node's identity in it would give all nodes the same one."""
+    """Return the environment for the nodes, without the variables that set a node's or cluster's identity.
+
+    Environment variables override the configuration files, so these would give all nodes the same identity.
+    """
     return {
         key: value
         for key, value in os.environ.items()
@@ -41,9 +43,9 @@ def environment() -> dict[str, str]:
 
 
 def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
-    """Have kvnode itself judge the settings, before anything is written down. Raises PlaygroundError.
+    """Validate the settings with `kvnode config check`. Raise PlaygroundError if they are invalid.
 
-    A record with a command of its own is not checked: only that program knows what it takes.
+    A playground with a custom command is not checked, because that program may accept other settings.
     """
     if record.command is not None:
         return
@@ -51,7 +53,7 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
         draft = Path(directory) / "kvnode.toml"
         draft.write_text(files.config_text(record, next(iter(record.nodes))))
         command = [part.replace("{config}", str(draft)) for part in CHECK]
-        done = subprocess.run(
+        completed = subprocess.run(
             command,
             env=environment(),
             capture_output=True,
@@ -60,33 +62,38 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
             check=False,
             cwd=directory,
         )
-    if done.returncode == 0:
+    if completed.returncode == 0:
         return
-    if "No module named kvnode" in done.stderr:
+    if "No module named kvnode" in completed.stderr:
         raise PlaygroundError(
-            "kvnode is not installed here, and a playground runs its daemons",
+            "kvnode is not installed, but the playground needs it to run the nodes",
             hint='in a clone of the kvnode repository, run: pip install "./client[cli]" .',
         )
     problems = [
-        line.removeprefix("kvnode: ").replace(f" (from {draft})", "") for line in done.stderr.splitlines()
+        line.removeprefix("kvnode: ").replace(f" (from {draft})", "")
+        for line in completed.stderr.splitlines()
     ]
     raise PlaygroundError(
-        f"kvnode refuses these settings: {'; '.join(problems)}",
-        hint="nothing was changed; --set SECTION.FIELD= takes a setting back; all settings: kvnode config dump --preset local",
+        f"invalid settings: {'; '.join(problems)}",
+        hint="nothing was changed; remove a setting with --set SECTION.FIELD=, "
+        "or list all settings with kvnode config dump --preset local",
         usage=True,
     )
 
 
 class Daemons:
-    """The processes of one playground."""
+    """Controls the node processes of one playground."""
 
     def __init__(self, files: PlaygroundFiles) -> None:
         self._files = files
 
     def start(self, record: ClusterRecord, name: str) -> bool:
-        """Start a node unless it runs; a paused one is resumed. Returns whether it was started.
+        """Start a node, or resume it if it is paused. Return True if a new process was started.
 
-        `record` is the one under the directory's lock (`PlaygroundFiles.changing`). Raises PlaygroundError.
+        The caller must hold the directory lock and save `record` afterwards (see `PlaygroundFiles.edit`).
+
+        Raises:
+            PlaygroundError: The node does not exist, its port is in use, or its command cannot be run.
         """
         node = record_of(record, name)
         if node.process is not None and process.state_of(node.process) is not ProcessState.GONE:
@@ -106,24 +113,27 @@ class Daemons:
                 env=environment(),
             )
         except OSError as error:
-            raise PlaygroundError(f"{name}: cannot run {command[0]}: {error.strerror}") from None
+            raise PlaygroundError(f"cannot start {name}: cannot run {command[0]}: {error.strerror}") from None
         return True
 
     def signal_end(
-        self, names: Iterable[str], number: signal.Signals, timeout_s: float
+        self, names: Iterable[str], signum: signal.Signals, timeout_s: float
     ) -> dict[str, tuple[float, bool]]:
-        """Signal nodes and wait for their ends: name -> (seconds, whether it ended). Ended nodes count as stopped by us."""
+        """Send a signal to the nodes and wait for them to exit. Nodes that exit are recorded as stopped.
+
+        Returns:
+            For each node, the seconds waited and whether it exited.
+        """
         with self._files.locked():
             record = self._files.load()
             processes = {name: record_of(record, name).process for name in names}
             began = time.monotonic()
             for running in processes.values():
                 if running is not None:
-                    process.send_signal(running, number)
-                    process.send_signal(
-                        running, signal.SIGCONT
-                    )  # a paused process acts on SIGTERM only when it goes on
-        results = {name: _wait_end(running, began, timeout_s) for name, running in processes.items()}
+                    process.send_signal(running, signum)
+                    # A paused process handles SIGTERM only after it has been resumed.
+                    process.send_signal(running, signal.SIGCONT)
+        results = {name: _wait_for_exit(running, began, timeout_s) for name, running in processes.items()}
         with self._files.changing() as record:
             for name, (_, ended) in results.items():
                 if ended and record.nodes[name].process == processes[name]:
@@ -131,30 +141,30 @@ class Daemons:
         return results
 
     def end(self, names: Iterable[str], timeout_s: float) -> dict[str, float]:
-        """SIGTERM to all, SIGKILL to those that stay."""
+        """Stop the nodes with SIGTERM, then SIGKILL after `timeout_s`. Return the seconds that each took."""
         results = self.signal_end(names, signal.SIGTERM, timeout_s)
-        stubborn = [name for name, (_, ended) in results.items() if not ended]
-        killed = self.signal_end(stubborn, signal.SIGKILL, STOP_TIMEOUT_S)
+        still_running = [name for name, (_, ended) in results.items() if not ended]
+        killed = self.signal_end(still_running, signal.SIGKILL, STOP_TIMEOUT_S)
         return {
             name: seconds + (killed[name][0] if name in killed else 0.0)
             for name, (seconds, _) in results.items()
         }
 
-    def freeze(self, name: str, number: signal.Signals, state: ProcessState) -> None:
-        """Pause or resume a node, and wait until it is so. Raises PlaygroundError."""
+    def freeze(self, name: str, signum: signal.Signals, state: ProcessState) -> None:
+        """Send a signal to a node and wait until its process is in `state`, or raise PlaygroundError."""
         running = record_of(self._files.load(), name).process
-        if running is None or not process.send_signal(running, number):
+        if running is None or not process.send_signal(running, signum):
             raise PlaygroundError(
-                f"{name} does not run",
+                f"{name} is not running",
                 hint=f"start it: kvctl cluster start {name} --dir {self._files.directory}",
             )
         if not process.wait_state(running, state, STOP_TIMEOUT_S):
             raise PlaygroundError(
-                f"{name} (pid {running.pid}) is not {state.value} {STOP_TIMEOUT_S:.0f} s after {number.name}"
+                f"{name} (pid {running.pid}) is not {state.value} {STOP_TIMEOUT_S:.0f} s after {signum.name}"
             )
 
 
-def _wait_end(running: ProcessId | None, began: float, timeout_s: float) -> tuple[float, bool]:
+def _wait_for_exit(running: ProcessId | None, began: float, timeout_s: float) -> tuple[float, bool]:
     if running is None:
         return 0.0, True
     ended = process.wait_gone(running, began + timeout_s - time.monotonic())
@@ -174,15 +184,15 @@ def _bindable(port: int) -> bool:
 def _check_port_free(name: str, address: str) -> None:
     if not _bindable(int(address.rpartition(":")[2])):
         raise PlaygroundError(
-            f"{name} cannot listen on {address}: another process has the port",
-            hint="choose another --base-port; or is it another playground's? See kvctl cluster status",
+            f"{name} cannot listen on {address}: the port is in use",
+            hint="choose another --base-port, or check for a running playground with kvctl cluster status",
         )
 
 
 def free_base_port(nodes: int) -> int:
-    """A port P such that P .. P + nodes - 1 are free now, below the range that outgoing connections use."""
+    """Return the first of `nodes` consecutive ports that are currently free, below the ephemeral range."""
     for _ in range(200):
         base = random.randrange(PORTS.start, PORTS.stop - nodes)
         if all(_bindable(port) for port in range(base, base + nodes)):
             return base
-    raise PlaygroundError(f"found no {nodes} free ports in a row on {HOST}")
+    raise PlaygroundError(f"could not find {nodes} consecutive free ports on {HOST}")

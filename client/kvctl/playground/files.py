@@ -1,9 +1,8 @@
-"""What a playground remembers on disk: `cluster.json`, and each node's configuration file.
+"""The files of a playground: `cluster.json`, and each node's configuration, log and data directory.
 
-Owns the layout of a playground's directory and its formats. Starts, signals and asks nothing. `cluster.json` is replaced
-atomically and only under the directory's lock, so that two kvctl at once cannot both start a node.
-
-Layout: D/cluster.json, D/.lock, and for each node D/n1/{kvnode.toml, log.jsonl, data/}.
+The playground directory contains `cluster.json`, `.lock`, and one directory per node with `kvnode.toml`,
+`log.jsonl` and `data/`. `cluster.json` is replaced atomically and only under the directory lock, so that two
+concurrent kvctl processes cannot both start the same node.
 """
 
 from __future__ import annotations
@@ -28,51 +27,63 @@ FORMAT = 1
 HOST = "127.0.0.1"
 NODES_MAX = 9
 ZONE_SIZE_MAX = 63
-"""In characters; kvnode takes no longer ones."""
-COPIES = 3
-"""Of each shard, as soon as there are so many nodes, if the settings say nothing else."""
-OWN_SETTINGS = (
-    *("node.name", "node.listen", "node.data_dir", "node.transport", "node.zone"),
-    *("cluster.id", "cluster.members", "cluster.shards"),
+"""The longest zone name that kvnode accepts, in characters."""
+REPLICATION_FACTOR = 3
+"""The default number of replicas of each shard, once the cluster has enough nodes."""
+MANAGED_SETTINGS = (
+    "node.name",
+    "node.listen",
+    "node.data_dir",
+    "node.transport",
+    "node.zone",
+    "cluster.id",
+    "cluster.members",
+    "cluster.shards",
 )
-"""What the playground decides by itself; not open to additional settings."""
+"""Settings that the playground manages and that --set cannot override."""
 
 
-LAST_WORDS_SIZE_BYTES_MAX = 1 << 20
-_LEVELS_OF_CAUSES = tuple(
+CRASH_LOG_SIZE_BYTES_MAX = 1 << 20
+_ERROR_LINE_PATTERNS = tuple(
     re.compile(rf'"level": ?"{level}"|\[{level} *\]') for level in ("critical", "error")
 )
-"""A line of the log that says why, in both formats; the worst first."""
+"""Patterns for critical and error lines in the JSON and console log formats, most severe first."""
 
 
 class PlaygroundError(Exception):
-    """What went wrong with a playground, with which node, and what to do."""
+    """A playground operation failed. The error carries a hint and may carry an excerpt of a node's log."""
 
     def __init__(
-        self, message: str, *, hint: str = "", log_tail: str = "", usage: bool = False, goes_on: bool = False
+        self,
+        message: str,
+        *,
+        hint: str = "",
+        log_tail: str = "",
+        usage: bool = False,
+        in_progress: bool = False,
     ) -> None:
         super().__init__(message)
         self.message = message
         self.hint = hint
         self.log_tail = log_tail
         self.usage = usage
-        """Whether the request itself was wrong."""
-        self.goes_on = goes_on
-        """Whether only the waiting has ended: what was asked for may still come."""
+        """True if the caller's arguments were invalid."""
+        self.in_progress = in_progress
+        """True if only the wait has ended, and the operation may still complete."""
 
 
 @dataclass
 class NodeRecord:
-    """A node, and the process that was last started for it; None after a stop or a kill."""
+    """A node's entry in `cluster.json`. `process` is None after the node was stopped or killed."""
 
     address: str
     process: ProcessId | None = None
     config_digest: str = ""
-    """Of the configuration that the playground wrote last: a file edited since then is left alone until there is another."""
+    """The hash of the last generated configuration. Manual edits are kept until this hash changes."""
     log_offset: int = 0
-    """The log's size in bytes when the process was started: what follows are its own words."""
+    """The size of the log in bytes when the current process was started."""
     zone: str = ""
-    """Where the node pretends to stand; empty: a place of its own."""
+    """The node's simulated zone, or an empty string if it has none."""
 
 
 @dataclass
@@ -83,18 +94,18 @@ class ClusterRecord:
     base_port: int
     shards: int
     transport: str
-    """Empty: what kvnode takes by itself."""
+    """The gRPC implementation, or an empty string for kvnode's default."""
     nodes: dict[str, NodeRecord]
     settings: dict[str, Any] = field(default_factory=dict)
-    """Additional configuration: "section.field" -> value."""
+    """Extra settings for all nodes, keyed by "section.field"."""
     command: list[str] | None = None
-    """What starts a daemon, in place of the installed kvnode; `{config}` stands for the configuration file's path."""
+    """The command to run instead of the installed kvnode. `{config}` stands for the configuration file."""
     zones: int = 0
-    """Over how many zones, z1, z2, ..., the nodes were laid out; 0: none."""
+    """The number of zones (z1, z2, ...) that the nodes are spread over, or 0 for no zones."""
 
 
 def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Nested settings as "section.field" -> value; flat ones stay as they are."""
+    """Return nested settings as a flat dict keyed by "section.field"."""
     flat: dict[str, Any] = {}
     for name, value in settings.items():
         flat.update(
@@ -104,8 +115,13 @@ def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def parse_setting(text: str) -> tuple[str, Any]:
-    """Read "section.field=value"; the value as in TOML, or else as plain text; None, if there is none, takes the setting
-    back. Raises PlaygroundError.
+    """Parse "section.field=value" into a name and a value.
+
+    The value is parsed as TOML if possible, and is a string otherwise. An empty value becomes None, which
+    removes the setting.
+
+    Raises:
+        PlaygroundError: The text does not have this form.
     """
     name, equals, value = text.partition("=")
     name = name.strip()
@@ -124,16 +140,16 @@ def parse_setting(text: str) -> tuple[str, Any]:
 
 
 def check_settings(settings: Mapping[str, Any]) -> None:
-    """Refuse what the playground decides by itself, and what TOML cannot say. Raises PlaygroundError."""
+    """Raise PlaygroundError if a setting is managed by the playground or cannot be written as TOML."""
     for name, value in settings.items():
-        if any(name == own or name.startswith(own + ".") for own in OWN_SETTINGS):
+        if any(name == managed or name.startswith(managed + ".") for managed in MANAGED_SETTINGS):
             raise PlaygroundError(
-                f"setting {name}: the playground decides this itself",
+                f"cannot set {name}: the playground manages this setting",
                 hint="see kvctl cluster up --help",
                 usage=True,
             )
         if name.count(".") != 1:
-            raise PlaygroundError(f"setting {name}: expected section.field", usage=True)
+            raise PlaygroundError(f"invalid setting name {name}: expected section.field", usage=True)
         if value is not None:
             _toml_value(name, value)
 
@@ -144,40 +160,44 @@ def _toml_value(name: str, value: Any) -> str:
     if isinstance(value, int | float):
         return repr(value)
     if isinstance(value, str):
-        return json.dumps(value)  # JSON's escapes are a subset of a TOML basic string's
+        return json.dumps(value)  # JSON escapes are also valid in TOML basic strings.
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_toml_value(name, item) for item in value) + "]"
     raise PlaygroundError(f"setting {name}: a {type(value).__name__} cannot be written as TOML")
 
 
-def unusable(directory: Path, error: OSError) -> PlaygroundError:
-    """The directory cannot hold a playground."""
-    inside = next((path for path in (directory, *directory.parents) if os.path.exists(path)), directory)
-    why = (
-        f"{inside} is not a directory"
-        if not os.path.isdir(inside)
+def _unusable_directory_error(directory: Path, error: OSError) -> PlaygroundError:
+    """Return the error for a directory that cannot be used for a playground."""
+    existing = next((path for path in (directory, *directory.parents) if os.path.exists(path)), directory)
+    reason = (
+        f"{existing} is not a directory"
+        if not os.path.isdir(existing)
         else (error.strerror or str(error)).lower()
     )
     return PlaygroundError(
-        f"no playground can be in {directory}: {why}", hint="name another directory: --dir DIR"
+        f"cannot use {directory} for a playground: {reason}", hint="specify another directory with --dir DIR"
     )
 
 
 def record_of(record: ClusterRecord, name: str) -> NodeRecord:
-    """A node's record. Raises PlaygroundError if there is no such node."""
+    """Return a node's record. Raise PlaygroundError if there is no such node."""
     if name not in record.nodes:
         raise PlaygroundError(f"there is no node {name}", hint=f"the nodes are {', '.join(record.nodes)}")
     return record.nodes[name]
 
 
 def new_record(nodes: int, base_port: int, shards: int, zones: int = 0) -> ClusterRecord:
-    """A new cluster: nodes n1, n2, ... on consecutive ports and in `zones` in turn, with an identity of its own. Raises
-    PlaygroundError.
+    """Return the record of a new cluster, with consecutive ports and zones assigned round-robin.
+
+    Raises:
+        PlaygroundError: The number of nodes or the port range is invalid.
     """
     if not 1 <= nodes <= NODES_MAX:
-        raise PlaygroundError(f"{nodes} nodes: a playground has 1 to {NODES_MAX}")
+        raise PlaygroundError(f"cannot create {nodes} nodes: a playground has 1 to {NODES_MAX} nodes")
     if not 1 <= base_port <= 65535 - nodes + 1:
-        raise PlaygroundError(f"base port {base_port}: {nodes} nodes need ports between 1 and 65535")
+        raise PlaygroundError(
+            f"invalid base port {base_port}: the ports of all {nodes} nodes must be between 1 and 65535"
+        )
     record = ClusterRecord(uuid.uuid4().hex, base_port, shards, "", {}, zones=zones)
     for i in range(1, nodes + 1):
         record.nodes[f"n{i}"] = NodeRecord(f"{HOST}:{base_port + i - 1}", zone=emptiest_zone(record))
@@ -185,7 +205,7 @@ def new_record(nodes: int, base_port: int, shards: int, zones: int = 0) -> Clust
 
 
 def emptiest_zone(record: ClusterRecord) -> str:
-    """The zone with the fewest nodes, the first of several; empty if the playground was laid out without."""
+    """Return the first zone with the fewest nodes, or an empty string if the playground has no zones."""
     if not record.zones:
         return ""
     nodes = Counter({f"z{i}": 0 for i in range(1, record.zones + 1)})
@@ -194,76 +214,84 @@ def emptiest_zone(record: ClusterRecord) -> str:
 
 
 def next_node(record: ClusterRecord, zone: str | None = None) -> tuple[str, NodeRecord]:
-    """One more, with the next free name and port, in `zone`, or in the one with the fewest nodes. Raises PlaygroundError."""
+    """Return the name and record for a new node, using the first free name and port.
+
+    `zone` defaults to the zone with the fewest nodes.
+
+    Raises:
+        PlaygroundError: The zone name is too long, or the playground is full.
+    """
     if len(zone or "") > ZONE_SIZE_MAX:
-        raise PlaygroundError(f"zone {zone}: longer than {ZONE_SIZE_MAX} characters", usage=True)
+        raise PlaygroundError(f"the zone name {zone} is longer than {ZONE_SIZE_MAX} characters", usage=True)
     if len(record.nodes) >= NODES_MAX:
-        raise PlaygroundError(f"a playground has at most {NODES_MAX} nodes")
+        raise PlaygroundError(f"cannot add a node: a playground has at most {NODES_MAX} nodes")
     taken = [node.address for node in record.nodes.values()]
     number = next(
         n
         for n in range(1, 1000)
         if f"n{n}" not in record.nodes and f"{HOST}:{record.base_port + n - 1}" not in taken
     )
-    place = emptiest_zone(record) if zone is None else zone
-    return f"n{number}", NodeRecord(f"{HOST}:{record.base_port + number - 1}", zone=place)
+    node_zone = emptiest_zone(record) if zone is None else zone
+    return f"n{number}", NodeRecord(f"{HOST}:{record.base_port + number - 1}", zone=node_zone)
 
 
 def check_same(directory: Path, record: ClusterRecord, wanted: Mapping[str, int | None]) -> None:
-    """Refuse to change what a cluster cannot change. Raises PlaygroundError."""
-    there = {
+    """Raise PlaygroundError if a value in `wanted` differs from that of the existing cluster."""
+    actual = {
         "nodes": len(record.nodes),
         "base_port": record.base_port,
         "shards": record.shards,
         "zones": record.zones,
     }
-    for fact, value in wanted.items():
-        if value is not None and value != there[fact]:
+    for option, value in wanted.items():
+        if value is not None and value != actual[option]:
             raise PlaygroundError(
-                f"{directory} holds a cluster with {fact.replace('_', ' ')} {there[fact]}, not {value}",
-                hint=f"use another --dir, or remove this one: kvctl cluster down --purge --dir {directory}",
+                f"{directory} already contains a cluster with --{option.replace('_', '-')} {actual[option]}, "
+                f"which cannot be changed to {value}",
+                hint="use another --dir, or delete this cluster: "
+                f"kvctl cluster down --purge --dir {directory}",
             )
 
 
 class PlaygroundFiles:
-    """The directory of one playground."""
+    """Reads and writes the files in a playground's directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.record_path = directory / "cluster.json"
 
     def node_directory(self, name: str) -> Path:
-        """Everything of one node."""
+        """Return the directory that contains all files of a node."""
         return self.directory / name
 
     def config_path(self, name: str) -> Path:
-        """The node's configuration file."""
+        """Return the path of a node's configuration file."""
         return self.directory / name / "kvnode.toml"
 
     def log_path(self, name: str) -> Path:
-        """What the node's process wrote to its standard output and error output."""
+        """Return the path of the file that receives a node's standard output and standard error."""
         return self.directory / name / "log.jsonl"
 
     def traces_path(self, name: str) -> Path:
-        """Where a node's spans go, for `kvctl trace`."""
+        """Return the path of a node's span file, which `kvctl trace` reads."""
         return self.node_directory(name) / "traces.jsonl"
 
     def data_path(self, name: str) -> Path:
-        """The node's data directory."""
+        """Return the path of a node's data directory."""
         return self.directory / name / "data"
 
     def exists(self) -> bool:
-        """Whether there is a playground here."""
+        """Return True if the directory contains a playground."""
         return self.record_path.is_file()
 
     def load(self) -> ClusterRecord:
-        """Read `cluster.json`. Raises PlaygroundError if there is none, or it is not one of ours."""
+        """Read `cluster.json`. Raise PlaygroundError if it is missing, unreadable or invalid."""
         try:
             raw = json.loads(self.record_path.read_text())
             if raw["format"] != FORMAT:
                 raise PlaygroundError(
-                    f"{self.record_path} has format {raw['format']}, this kvctl reads {FORMAT}",
-                    hint="use the kvctl that made it, or start a new playground in another --dir",
+                    f"{self.record_path} has format {raw['format']}, but this kvctl supports only {FORMAT}",
+                    hint="use the kvctl version that created it, or start a new playground in another --dir",
                 )
             nodes = {
                 name: NodeRecord(
@@ -280,10 +308,10 @@ class PlaygroundFiles:
                 hint=f"start one: kvctl cluster up --dir {self.directory}",
             ) from None
         except OSError as error:
-            raise unusable(self.directory, error) from None
+            raise _unusable_directory_error(self.directory, error) from None
         except (ValueError, KeyError, TypeError) as error:
             raise PlaygroundError(
-                f"{self.record_path} is not a playground's record: {error}",
+                f"{self.record_path} is not a valid playground file: {error}",
                 hint="start a new playground in another --dir",
             ) from None
 
@@ -295,25 +323,28 @@ class PlaygroundFiles:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the directory's lock; another kvctl waits. Raises PlaygroundError if nothing can be written there."""
+        """Hold the directory's exclusive lock. Raise PlaygroundError if the directory is not writable."""
         try:
             self.directory.mkdir(parents=True, exist_ok=True)
             lock = (self.directory / ".lock").open("a")
         except OSError as error:
-            raise unusable(self.directory, error) from None
+            raise _unusable_directory_error(self.directory, error) from None
         with lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
 
     def abandon(self) -> None:
-        """Leave a directory without a playground; it is removed if nothing else is in it."""
+        """Delete the lock file, and also the directory if it is then empty."""
         (self.directory / ".lock").unlink(missing_ok=True)
         if not any(self.directory.iterdir()):
             self.directory.rmdir()
 
     @contextmanager
     def changing(self) -> Iterator[ClusterRecord]:
-        """The record, under the lock; saved afterwards, also when the block fails (what was started is remembered)."""
+        """Lock the directory, yield its record, and save the record afterwards.
+
+        The record is saved even if the block raises, so that processes started in the block are not lost.
+        """
         with self.locked():
             record = self.load()
             try:
@@ -322,8 +353,9 @@ class PlaygroundFiles:
                 self.save(record)
 
     def write_config(self, record: ClusterRecord, name: str) -> None:
-        """Write a node's configuration file, unless it is there and was written from the same record: then it may hold
-        somebody's changes, which stay. The record remembers what was written.
+        """Write a node's configuration file, and store its hash in `record`.
+
+        An existing file is left alone if the generated text has not changed, which preserves manual edits.
         """
         text = self.config_text(record, name)
         digest = hashlib.sha256(text.encode()).hexdigest()[:16]
@@ -334,7 +366,7 @@ class PlaygroundFiles:
         record.nodes[name].config_digest = digest
 
     def config_text(self, record: ClusterRecord, name: str) -> str:
-        """A node's configuration as TOML."""
+        """Return a node's configuration as TOML."""
         sections: dict[str, dict[str, Any]] = {
             "node": {
                 "name": name,
@@ -346,7 +378,7 @@ class PlaygroundFiles:
             "cluster": {
                 "id": record.cluster_id,
                 "shards": record.shards,
-                "replication_factor": COPIES,
+                "replication_factor": REPLICATION_FACTOR,
             },
             "tracing": {"file": str(self.traces_path(name))},
         }
@@ -368,29 +400,31 @@ class PlaygroundFiles:
         return "\n".join(lines) + "\n"
 
     def log_size_bytes(self, name: str) -> int:
-        """Of what the node's processes wrote so far."""
+        """Return the size of a node's log, or 0 if it does not exist."""
         try:
             return self.log_path(name).stat().st_size
         except FileNotFoundError:
             return 0
 
     def last_words(self, name: str, lines_max: int = 15) -> str:
-        """Why a node's process may have ended: its first critical line, or else its first error, then its last lines. Nothing
-        of what earlier processes of the node wrote.
+        """Return the log lines that best explain why a node's latest process exited.
+
+        The excerpt starts with the first critical line, or else the first error, followed by the last lines.
+        Output from earlier processes of the node is excluded.
         """
         begin = record_of(self.load(), name).log_offset
         size_bytes = self.log_size_bytes(name)
         if not size_bytes:
             return ""
         with self.log_path(name).open("rb") as file:
-            file.seek(max(begin if begin <= size_bytes else 0, size_bytes - LAST_WORDS_SIZE_BYTES_MAX))
+            file.seek(max(begin if begin <= size_bytes else 0, size_bytes - CRASH_LOG_SIZE_BYTES_MAX))
             lines = file.read().decode(errors="replace").splitlines()
-        cause = next((line for level in _LEVELS_OF_CAUSES for line in lines if level.search(line)), None)
+        cause = next((line for level in _ERROR_LINE_PATTERNS for line in lines if level.search(line)), None)
         tail = lines[-lines_max:]
         return "\n".join(tail if cause is None else [cause, *(line for line in tail if line != cause)])
 
     def log_tail(self, name: str, lines_max: int = 15) -> str:
-        """The last lines that the node's process wrote."""
+        """Return the last lines of a node's log."""
         try:
             with self.log_path(name).open("rb") as file:
                 file.seek(max(0, file.seek(0, os.SEEK_END) - 64 * 1024))

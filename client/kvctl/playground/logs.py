@@ -1,4 +1,4 @@
-"""A playground's logs: read on from where they were read before, in the order of time, and readable."""
+"""Reads the logs of a playground's nodes incrementally, merges them by time, and formats them."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from kvctl.cli.output import Renderable, as_it_is
 from kvctl.cli.stdio import painted, wrapped
 
 STYLES = {"warning": "yellow", "error": "red", "critical": "red"}
-HEAD = ("timestamp", "level", "node", "event")
-"""Fields that have a place of their own in a line for people."""
+LEADING_FIELDS = ("timestamp", "level", "node", "event")
+"""Fields that are shown in fixed columns at the start of a formatted line."""
 
 
 class LogFile:
-    """One node's log, read on from where it was read before."""
+    """A reader for one node's log that remembers its position between reads."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._offset_bytes = 0
 
     def last(self, lines: int) -> list[str]:
-        """Its last lines."""
+        """Read to the end of the file and return the last `lines` lines."""
         return list(deque(self.more(), lines))
 
     def more(self) -> Iterable[str]:
-        """Whole lines that came since; a file that became shorter is another one."""
+        """Yield the complete lines written since the last read. Start over if the file was truncated."""
         try:
             with self._path.open("rb") as file:
                 if file.seek(0, 2) < self._offset_bytes:
@@ -45,10 +45,13 @@ class LogFile:
 
 
 def in_order(lines: Iterable[str]) -> list[Renderable]:
-    """In the order of time, over all nodes. What has no time comes first: a daemon's words before it logs."""
-    read = [(_fields(line), line) for line in lines]
-    read.sort(key=lambda one: str(one[0].get("timestamp", "")))
-    return [as_it_is(_readable(fields, line) if sys.stdout.isatty() else line) for fields, line in read]
+    """Sort log lines by timestamp, and format them if the output is a terminal.
+
+    Lines without a timestamp come first, because a node prints them before its logging is set up.
+    """
+    entries = [(_fields(line), line) for line in lines]
+    entries.sort(key=lambda entry: str(entry[0].get("timestamp", "")))
+    return [as_it_is(_format_line(fields, line) if sys.stdout.isatty() else line) for fields, line in entries]
 
 
 def _fields(line: str) -> dict[str, Any]:
@@ -59,13 +62,13 @@ def _fields(line: str) -> dict[str, Any]:
     return fields if isinstance(fields, dict) else {}
 
 
-def _readable(fields: dict[str, Any], line: str) -> str:
-    """23:53:36.960  n1  info     role  shard=0 term=0"""
+def _format_line(fields: dict[str, Any], line: str) -> str:
+    """Format a log line for a terminal, such as `23:53:36.960  n1  info     role  shard=0 term=0`."""
     if "event" not in fields:
         return printable(line)
     time_of_day = str(fields.get("timestamp", ""))[11:23]
     level = str(fields.get("level", ""))
-    more = " ".join(f"{name}={value}" for name, value in fields.items() if name not in HEAD)
+    more = " ".join(f"{name}={value}" for name, value in fields.items() if name not in LEADING_FIELDS)
     text = f"{time_of_day}  {fields.get('node', '')}  {level:<7}  {fields['event']}  {more}"
     text = printable(text.replace("NODE_STATE_", ""))
     return painted(wrapped(text, sys.stdout), STYLES.get(level, ""), sys.stdout)

@@ -1,8 +1,8 @@
-"""Starts daemons as detached processes, signals them, and waits for them to end.
+"""Starts detached processes, signals them, and waits for them to exit.
 
-The system reuses pids, so a process is identified by its pid, its start time and the boot of the machine. All three are
-checked before each signal. psutil reads the state of a process: pidfds are specific to Linux, and Python builds for older C
-libraries (conda-forge's, for example) do not have them even there.
+The system reuses pids, so a process is identified by its pid, its start time and the machine's boot id. All
+three are checked before each signal. Process state comes from psutil rather than pidfds, which are specific
+to Linux and missing from Python builds for older C libraries, such as conda-forge's.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ _POLL_INTERVAL_S = 0.002
 
 
 class ProcessState(Enum):
-    """What the kernel says about a process."""
+    """The state of a process, as reported by the kernel."""
 
     RUNNING = "running"
     PAUSED = "paused"
     """Stopped by SIGSTOP."""
     GONE = "gone"
-    """Ended, or another process has the pid now."""
+    """The process has exited, and its pid may have been reused."""
 
 
 @dataclass(frozen=True)
 class ProcessId:
-    """A process, for all time: a later one with the same pid is not equal."""
+    """Identifies a process uniquely, even if its pid is reused later."""
 
     pid: int
     start_ticks: int
@@ -46,7 +46,7 @@ class ProcessId:
 
 
 def boot_id() -> str:
-    """Return the identity of this boot of the machine, or an empty string if the system does not provide one."""
+    """Return the machine's boot id, or an empty string if the system does not provide one."""
     try:
         return _BOOT_ID_PATH.read_text().strip()
     except OSError:
@@ -55,8 +55,9 @@ def boot_id() -> str:
 
 def _time_origin_s() -> float:
     """Return the Unix time from which the kernel counts the start times of processes."""
-    # On Linux, psutil adds the boot time to each start time, and the boot time moves when the system clock is set. A recorded
-    # start time that included it would no longer match, and the playground would lose its daemons.
+    # On Linux, psutil adds the boot time to each start time, and the boot time moves when the system clock is
+    # set. A recorded start time that included it would no longer match, and the playground would lose track
+    # of its processes.
     return psutil.boot_time() if psutil.LINUX else 0.0
 
 
@@ -67,9 +68,10 @@ def _start_ticks(found: psutil.Process) -> int:
 def spawn(
     command: Sequence[str], *, cwd: Path, log_path: Path, env: Mapping[str, str] | None = None
 ) -> ProcessId:
-    """Start a detached process: own session, no input, output appended to `log_path`. It outlives its starter.
+    """Start a process in its own session, so that it outlives the caller. Append its output to `log_path`.
 
-    Raises OSError if the program cannot be started.
+    Raises:
+        OSError: The program cannot be started.
     """
     with log_path.open("ab") as log:
         child = subprocess.Popen(
@@ -81,15 +83,14 @@ def spawn(
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-    start_ticks = _start_ticks(
-        psutil.Process(child.pid)
-    )  # A child exists, at least as a zombie, until it is waited for.
-    child.returncode = 0  # The Popen object must forget the child; `state_of` collects it.
+    # The lookup cannot fail, because a child exists at least as a zombie until it is reaped.
+    start_ticks = _start_ticks(psutil.Process(child.pid))
+    child.returncode = 0  # Keep Popen from reaping the child, which `state_of` does.
     return ProcessId(child.pid, start_ticks, boot_id())
 
 
 def state_of(process: ProcessId) -> ProcessState:
-    """Return the current state of a process. If it is a child of this process and has ended, collect it."""
+    """Return the current state of a process, and reap it if it is a child that has exited."""
     if process.boot_id != boot_id():
         return ProcessState.GONE
     try:
@@ -99,15 +100,14 @@ def state_of(process: ProcessId) -> ProcessState:
         status = found.status()
         if status in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP):
             return ProcessState.PAUSED
-        # A process whose main thread has ended looks like a zombie while its other threads still hold its files and ports.
+        # A process whose main thread has exited looks like a zombie while its other threads still hold its
+        # files and ports.
         if status not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) or found.num_threads() > 1:
             return ProcessState.RUNNING
-    except (
-        psutil.NoSuchProcess,
-        psutil.AccessDenied,
-    ):  # Access is denied if another user's process has the pid now.
+    except (psutil.NoSuchProcess, psutil.AccessDenied):
+        # Access is denied if the pid now belongs to another user's process.
         return ProcessState.GONE
-    with suppress(ChildProcessError):  # Another process started it; that process or init collects it.
+    with suppress(ChildProcessError):  # If it is not our child, its parent or init reaps it.
         os.waitpid(process.pid, os.WNOHANG)
     return ProcessState.GONE
 
@@ -118,7 +118,7 @@ def age_s(process: ProcessId) -> float:
 
 
 def send_signal(process: ProcessId, signal_number: signal.Signals) -> bool:
-    """Send a signal to the process, but not to a later one with the same pid. Return False if the process is gone."""
+    """Send a signal to the process, never to a later one with its pid. Return False if it has exited."""
     if state_of(process) is ProcessState.GONE:
         return False
     try:
@@ -134,8 +134,8 @@ def wait_gone(process: ProcessId, timeout_s: float) -> bool:
 
 
 def wait_state(process: ProcessId, state: ProcessState, timeout_s: float) -> bool:
-    """Wait until the process is in a state, or gone. Returns whether it is in that state."""
+    """Wait until the process is in `state` or has exited. Return True if it reached `state` in time."""
     deadline = time.monotonic() + timeout_s
-    while (now_in := state_of(process)) not in (state, ProcessState.GONE) and time.monotonic() < deadline:
+    while (current := state_of(process)) not in (state, ProcessState.GONE) and time.monotonic() < deadline:
         time.sleep(_POLL_INTERVAL_S)
-    return now_in is state
+    return current is state

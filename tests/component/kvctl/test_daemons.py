@@ -78,7 +78,7 @@ def test_stop_of_a_node_that_ignores_it_says_so_and_kill_ends_it(make: Make) -> 
     playground = make(STUBBORN, nodes=1)
     spawn_all(playground)
     wait_log(playground, "deaf")
-    with pytest.raises(PlaygroundError, match="still runs") as caught:
+    with pytest.raises(PlaygroundError, match="is still running") as caught:
         playground.stop("n1", timeout_s=0.02)
     assert "cluster kill n1" in caught.value.hint
     assert playground.node("n1").state == "running"
@@ -108,7 +108,7 @@ def test_stop_of_a_paused_node_ends_it(make: Make) -> None:
 
 def test_pause_of_a_stopped_node_is_refused(make: Make) -> None:
     """Pausing what does not run is an error that says how to start it."""
-    with pytest.raises(PlaygroundError, match="n1 does not run") as caught:
+    with pytest.raises(PlaygroundError, match="n1 is not running") as caught:
         make().pause("n1")
     assert "cluster start n1" in caught.value.hint
 
@@ -116,7 +116,7 @@ def test_pause_of_a_stopped_node_is_refused(make: Make) -> None:
 def test_node_that_died_by_itself_is_reported_with_its_last_words(make: Make) -> None:
     """Waiting for a cluster whose daemon fell over at start ends at once, with the tail of its log."""
     playground = make(["/bin/sh", "-c", "echo cannot open the store; exit 1"], nodes=1)
-    with pytest.raises(PlaygroundError, match=r"n1 .* died") as caught:
+    with pytest.raises(PlaygroundError, match=r"n1 .* exited unexpectedly") as caught:
         playground.up(timeout_s=5.0)
     assert "cannot open the store" in caught.value.log_tail
     assert playground.node("n1").state == "stopped"

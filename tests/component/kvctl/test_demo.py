@@ -132,7 +132,7 @@ def test_story_without_a_terminal_is_plain_text() -> None:
     lines = text.getvalue().splitlines()
     assert "\x1b" not in text.getvalue()
     assert not story.held
-    assert [line.strip() for line in lines[-2:]] == ["1 of 2 claims did not hold:", "✗ that does not"]
+    assert [line.strip() for line in lines[-2:]] == ["1 of 2 claims failed:", "✗ that does not"]
     assert any("✓ this holds" in line for line in lines)
 
 

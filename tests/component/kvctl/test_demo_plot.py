@@ -108,18 +108,18 @@ def play(playground: FakePlayground) -> tuple[Demo, str]:
 def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playground: FakePlayground) -> None:
     """Every act happens, every claim holds, and the figures say what the text says."""
     demo, text = play(playground)
-    assert demo.story.held, text
-    words_of_acts = ("kill -9", "comes back", "all reported success", "tentative", "superseded")
+    assert demo.narrator.held, text
+    words_of_acts = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
     for words in (*words_of_acts, "none lost", "same state hash", "P99"):
         assert words in text
     figures = demo.figures.values
     assert figures["strong_lost"] == figures["eventual_lost"] == figures["stale_strong_reads"] == 0
-    assert (figures["island_state"], figures["contested_state"]) == ("APPLIED", "SUPERSEDED")
+    assert (figures["isolated_state"], figures["contested_state"]) == ("APPLIED", "SUPERSEDED")
     assert figures["crash_gap_busy_s"] > 0
     assert figures["crash_gap_led_by_survivors_s"] > 0
     assert figures["transfers"] > 1
     assert figures["audits"] > 1
-    assert figures["transfers_struck_s"]
+    assert figures["transfers_during_crash_s"]
     assert figures["audits_wrong"] == len(figures["transfers_without_success"]) == 0
     assert {(row["operation"], row["consistency"]) for row in figures["latency"]} == {
         *(("put", "strong"), ("get", "strong")),
@@ -136,7 +136,7 @@ def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shar
     demo, text = play(playground)
     assert len(demo.figures.values["shards_led"]) == playground.shards
     assert "crash_gap_led_by_survivors_s" not in demo.figures.values
-    assert "survivors led" not in text
+    assert "surviving nodes" not in text
 
 
 def test_demo_on_a_cluster_that_loses_a_write_fails(
@@ -153,8 +153,8 @@ def test_demo_on_a_cluster_that_loses_a_write_fails(
 
     monkeypatch.setattr(Demo, "verify", forget_then_verify)
     demo, text = play(playground)
-    assert not demo.story.held
-    assert "1 lost, as load/" in text
+    assert not demo.narrator.held
+    assert "1 lost, such as load/" in text
     assert demo.figures.values["strong_lost"] == 1
 
 
@@ -165,8 +165,8 @@ def test_demo_on_a_cluster_that_does_not_converge_fails(
     monkeypatch.setattr("kvctl.demo.checks.CONVERGENCE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(playground.cluster, "settle", lambda: None)
     demo, _ = play(playground)
-    assert not demo.story.held
-    assert demo.figures.values["island_state"] == "PENDING"
+    assert not demo.narrator.held
+    assert demo.figures.values["isolated_state"] == "PENDING"
 
 
 def test_demo_on_a_cluster_that_moves_money_by_half_fails(
@@ -182,6 +182,6 @@ def test_demo_on_a_cluster_that_moves_money_by_half_fails(
 
     monkeypatch.setattr(Demo, "audit", spoil_then_audit)
     demo, text = play(playground)
-    assert not demo.story.held
-    assert "1 saw another sum, as 7" in text
+    assert not demo.narrator.held
+    assert "1 saw a wrong total, such as 7" in text
     assert "1 ended with COMPARE_FAILED" in text

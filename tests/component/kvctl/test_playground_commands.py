@@ -54,7 +54,7 @@ def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
     }
     assert states == {"n1": "paused", "n2": "stopped"}
     assert run("cluster", "resume", "n1", *where).code == 0
-    assert "n2 runs" in run("cluster", "start", "n2", *where).out
+    assert "n2 started in" in run("cluster", "start", "n2", *where).out
     status = run("cluster", "status", *where).out.splitlines()
     assert [line.split()[:4:2] for line in status[2:]] == [["n1", "running"], ["n2", "running"]]
     assert "3/3" in status[2]
@@ -121,7 +121,7 @@ def test_up_that_fails_does_not_block_its_own_retry(run: Run, directory: Path) -
     with socket.create_server(("127.0.0.1", port + 1)):
         result = run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where)
     assert result.code == 8
-    assert f"n2 cannot listen on 127.0.0.1:{port + 1}: another process has the port" in result.err
+    assert f"n2 cannot listen on 127.0.0.1:{port + 1}: the port is in use" in result.err
     assert not directory.exists()
     with socket.create_server(("127.0.0.1", port)):  # n1 of the first try has ended, too
         assert run("cluster", "up", "--nodes", "1", "--base-port", str(port + 2), *where).code == 0
@@ -148,7 +148,7 @@ def test_restart_is_a_new_process_that_serves(run: Run, directory: Path) -> None
     where = ("--dir", str(directory))
     run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where)
     before = {node.name: node.pid for node in Playground(directory).nodes}
-    assert run("cluster", "restart", "n1", *where).out.startswith("n1 runs again (pid ")
+    assert run("cluster", "restart", "n1", *where).out.startswith("n1 restarted in ")
     between = {node.name: node.pid for node in Playground(directory).nodes}
     assert (between["n1"] != before["n1"], between["n2"]) == (True, before["n2"])
     assert [node["state"] for node in run("cluster", "restart", "-o", "json", *where).json["nodes"]] == [
@@ -219,7 +219,7 @@ def test_nodes_are_named_several_at_once(run: Run, directory: Path) -> None:
     assert run("cluster", "kill", "n1", "n9", *where).code == 8
     paused = run("cluster", "pause", "n1", "n2", "-o", "json", *where).json["nodes"]
     assert [(node["name"], node["state"]) for node in paused] == [("n1", "paused"), ("n2", "paused")]
-    assert run("cluster", "resume", "n1", *where).out == "n1 goes on\n"
+    assert run("cluster", "resume", "n1", *where).out == "n1 resumed\n"
     assert run("cluster", "resume", "n1", *where).out == "n1 was not paused\n"
     assert run("cluster", "kill", "n1", "n3", "n1", *where).out == "n1 killed\nn3 was not running\n"
     stopped = run("cluster", "stop", "n1", "n2", *where).out.splitlines()
@@ -259,8 +259,17 @@ def test_purged_playground_is_forgotten(run: Run, directory: Path) -> None:
     assert not (state_directory() / "last-playground.json").exists()
     result = run("cluster", "status")
     assert result.code == 8
-    assert "no playground is known" in result.err
+    assert "no playground found" in result.err
     assert str(state_directory()) not in result.err
+
+
+def test_playground_is_an_alias_of_cluster(run: Run, directory: Path) -> None:
+    """Both names run the same commands."""
+    Playground.create(directory, 1, 17401)
+    arguments = ("status", "--dir", str(directory), "-o", "json")
+    result = run("playground", *arguments)
+    assert result.code == 0
+    assert result.json == run("cluster", *arguments).json
 
 
 def test_up_in_a_file_is_one_line(run: Run, tmp_path: Path) -> None:

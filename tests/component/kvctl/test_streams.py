@@ -114,6 +114,6 @@ def test_user_without_a_home_can_do_without(
     monkeypatch.delenv("XDG_STATE_HOME")
     assert run("put", "k", "v").code == 0
     result = run("cluster", "up")
-    assert (result.code, result.err.splitlines()[1]) == (8, "hint: name a directory: --dir DIR")
+    assert (result.code, result.err.splitlines()[1]) == (8, "hint: specify a directory with --dir DIR")
     monkeypatch.delenv("KVCTL_ENDPOINTS")
     assert Context().endpoints == [DEFAULT_ENDPOINT]

@@ -51,11 +51,11 @@ def test_create_on_an_existing_directory_keeps_the_cluster(tmp_path: Path) -> No
     assert again.cluster_id == first.cluster_id
     assert len(again.cluster_id) == 32
     assert tomllib.loads(again.node("n3").config_path.read_text())["log"] == {"level": "debug"}
-    with pytest.raises(PlaygroundError, match="nodes 3, not 5"):
+    with pytest.raises(PlaygroundError, match="--nodes 3, which cannot be changed to 5"):
         Playground.create(tmp_path, 5)
-    with pytest.raises(PlaygroundError, match="base port 17401, not 17501"):
+    with pytest.raises(PlaygroundError, match="--base-port 17401, which cannot be changed to 17501"):
         Playground.create(tmp_path, base_port=17501)
-    with pytest.raises(PlaygroundError, match="shards 8, not 16"):
+    with pytest.raises(PlaygroundError, match="--shards 8, which cannot be changed to 16"):
         Playground.create(tmp_path, shards=16)
 
 
@@ -65,7 +65,7 @@ def test_create_with_zones_deals_them_to_the_nodes_in_turn(tmp_path: Path) -> No
     written = [tomllib.loads(node.config_path.read_text())["node"]["zone"] for node in playground.nodes]
     assert written == [node.zone for node in playground.nodes] == ["z1", "z2", "z3", "z1"]
     Playground.create(tmp_path, zones=3)
-    with pytest.raises(PlaygroundError, match="zones 3, not 2"):
+    with pytest.raises(PlaygroundError, match="--zones 3, which cannot be changed to 2"):
         Playground.create(tmp_path, zones=2)
 
 
@@ -118,7 +118,7 @@ def test_create_of_a_small_cluster_wishes_for_three_copies_all_the_same(tmp_path
 )
 def test_setting_that_is_the_playgrounds_own_or_no_field_is_refused(tmp_path: Path, name: str) -> None:
     """Settings cannot contradict what the playground lays out."""
-    with pytest.raises(PlaygroundError, match=f"setting {name}"):
+    with pytest.raises(PlaygroundError, match=f"(cannot set|setting|setting name) {name}"):
         Playground.create(tmp_path / "pg", settings={name: 1})
     assert not (tmp_path / "pg").exists()
 

@@ -47,11 +47,11 @@ def test_mix_of_any_weights_becomes_shares_in_the_order_of_the_table() -> None:
     ("text", "words"),
     [
         ("scan=1", "'scan' is not one of read, write, delete, cas, txn, range"),
-        ("read=1,get=2", "names read twice"),
-        ("read=-1", "no share"),
-        ("read=inf", "no share"),
-        ("read=nan", "no share"),
-        ("read=many", "no share"),
+        ("read=1,get=2", "lists read twice"),
+        ("read=-1", "must be a non-negative number"),
+        ("read=inf", "must be a non-negative number"),
+        ("read=nan", "must be a non-negative number"),
+        ("read=many", "must be a non-negative number"),
         ("read=0", "all shares are 0"),
     ],
 )
@@ -68,9 +68,9 @@ def test_value_sizes_are_one_number_or_two_bounds() -> None:
     assert parse_sizes("64 - 4096") == (64, 4096)
     assert parse_sizes("0") == (0, 0)
     for text, words in (
-        ("4096-64", "4096 is more than 64"),
-        ("1-", "neither"),
-        ("-5", "neither"),
+        ("4096-64", "4096 is greater than the maximum 64"),
+        ("1-", "not a number of bytes"),
+        ("-5", "not a number of bytes"),
         ("1048577", "at most"),
     ):
         with pytest.raises(CliError) as failed:

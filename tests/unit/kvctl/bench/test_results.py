@@ -184,13 +184,10 @@ def overloaded() -> Recorder:
 def test_report_of_an_overloaded_open_loop_says_what_was_taken() -> None:
     """In words: how much of the load, that waiting counts, what was left over, and how long operations took once begun."""
     said = " ".join(report(overloaded()).sentences())
-    assert (
-        "The cluster took 3,912 of 5,000 operations/s; latencies include the time that operations waited"
-        in said
-    )
+    assert "The cluster completed only 3,912 of 5,000 operations/s. Latencies include the time that" in said
     assert "10,880 operations could not be started before the end" in said
-    assert "Once begun, operations took 200 ms (p50) and 200 ms (p99)" in said
-    assert "1,024 may be under way" in said
+    assert "Once started, operations took 200 ms (p50) and 200 ms (p99)" in said
+    assert "1,024 can be in flight" in said
 
 
 def test_report_of_an_open_loop_that_keeps_up_says_nothing() -> None:
@@ -231,7 +228,7 @@ def test_report_of_a_closed_loop_names_a_rate_to_try() -> None:
     recorder.on_message(0, Sample(0, True, {"read": noted([1.0] * 26_030)}))
     recorder.on_message(0, finished(10.0))
     (said,) = report(recorder).sentences()
-    assert said.startswith("64 callers got 2,603 operations/s done.")
+    assert said.startswith("Throughput with 64 callers: 2,603 operations/s.")
     assert said.endswith("--rate 1300")
 
 
@@ -242,7 +239,7 @@ def test_report_keeps_unknown_outcomes_apart_and_explains_errors(capsys: pytest.
     recorder.on_message(0, Sample(0, True, {"cas": noted([1] * 6, errors=errors)}))
     recorder.on_message(0, finished(1.0))
     said = report(recorder).sentences()
-    assert "Errors: 2 COMPARE_FAILED (another writer was faster), 1 OVERLOADED." in said
+    assert "Errors: 2 COMPARE_FAILED (another client wrote the key first), 1 OVERLOADED." in said
     assert "1 write may or may not have taken effect (OUTCOME_UNKNOWN)." in said
     shown = report(recorder).json()["operations"]["cas"]
     assert shown["errors"] == {"COMPARE_FAILED": 2, "OVERLOADED": 1}
@@ -256,9 +253,9 @@ def test_report_keeps_unknown_outcomes_apart_and_explains_errors(capsys: pytest.
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"load": True}, "somebody else deletes them"),
-        ({"load": False}, "without --no-load they are written first"),
-        ({"load": False, "mix": {"read": 0.9, "delete": 0.1}}, "the mix deletes some"),
+        ({"load": True}, "another client may have deleted them"),
+        ({"load": False}, "omit --no-load to write the keys first"),
+        ({"load": False, "mix": {"read": 0.9, "delete": 0.1}}, "the mix includes deletes"),
     ],
 )
 def test_report_of_reads_that_found_nothing_says_why(changes: dict[str, Any], words: str) -> None:
@@ -270,7 +267,8 @@ def test_report_of_reads_that_found_nothing_says_why(changes: dict[str, Any], wo
 
 
 @pytest.mark.parametrize(
-    ("cpu", "late", "words"), [(0.97, [9.0], "busy (97 % of a core"), (0.3, [9.0], "woke up 9.00 ms late")]
+    ("cpu", "late", "words"),
+    [(0.97, [9.0], "CPU-bound (97 % of a core"), (0.3, [9.0], "woke up 9.00 ms late")],
 )
 def test_report_of_a_busy_generator_warns(cpu: float, late: list[float], words: str) -> None:
     """Else it measures itself, and nobody notices."""
@@ -300,7 +298,7 @@ def test_report_interrupted_before_anything_was_measured_has_no_table(
     recorder.on_message(0, finished(0.0))
     show(report(recorder, interrupted=True).answer(), Output.TABLE)
     out = capsys.readouterr().out
-    assert "Ctrl-C ended it before anything was measured." in out
+    assert "Interrupted by Ctrl-C before anything was measured." in out
     assert "P99" not in out
 
 
@@ -333,7 +331,7 @@ def test_report_as_a_table_has_a_row_for_each_kind_and_one_for_all(
     ]
     assert lines[5].split()[:5] == ["write", "2", "1.00", "760", "20.5"]
     assert lines[6].split()[:5] == ["all", "4", "2.00", "381", "1.25"]
-    assert "from the moment when an operation was due" in lines[8]
+    assert "from each operation's scheduled start" in lines[8]
 
 
 def test_report_as_json_holds_the_whole_workload(capsys: pytest.CaptureFixture[str]) -> None:
@@ -392,4 +390,4 @@ def test_report_of_an_open_loop_whose_operations_fail_blames_nobody_for_being_la
     recorder = Recorder(plan(rate=10.0, duration_s=1.0, operations=None, mix={"cas": 1.0}))
     recorder.on_message(0, Sample(0, True, {"cas": noted([1] * 10, [1] * 10, errors={"COMPARE_FAILED": 8})}))
     recorder.on_message(0, finished(1.0))
-    assert report(recorder).sentences() == ["Errors: 8 COMPARE_FAILED (another writer was faster)."]
+    assert report(recorder).sentences() == ["Errors: 8 COMPARE_FAILED (another client wrote the key first)."]
