@@ -1,3 +1,3 @@
-"""kvnode: a replicated key-value store, one process a node."""
+"""The kvnode server: a replicated key-value store that runs one process per node."""
 
 __version__ = "0.1.0"

@@ -1,7 +1,9 @@
-"""The `kvnode` command, which can be told to stop from its first moment on.
+"""The entry point of the `kvnode` command. It installs signal handlers before importing anything else.
 
-What it loads and replays takes a second or more, and for process 1 of a container the kernel ignores a signal that nobody
-handles: whoever stops it then would wait until it is killed. Until a node takes part there is nothing to hand over or to flush.
+Imports and WAL replay take a second or more, and the kernel ignores unhandled signals for PID 1 of a
+container. Without an early handler, stopping a container during start-up would hang until it is killed.
+Exiting at once is safe, because a node that is still starting has no leadership to transfer and nothing to
+flush.
 """
 
 from __future__ import annotations
@@ -16,16 +18,16 @@ def main() -> int:
     """Run the command and return its exit code."""
     if sys.argv[1:2] == ["run"]:
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, _end)
-        # grpcio's core writes plain text to standard error, which would break a log of JSON lines.
+            signal.signal(number, _exit_immediately)
+        # grpcio's core writes plain text to standard error, which would corrupt a log of JSON lines.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     from kvnode.process.command import main as command
 
     return command()
 
 
-def _end(number: int, frame: FrameType | None) -> None:
-    # (Not by way of the interpreter's end: it waits for threads, and what is on disk is complete at any moment.)
+def _exit_immediately(number: int, frame: FrameType | None) -> None:
+    # A normal exit would wait for threads. The files on disk are consistent at every moment.
     os._exit(0)
 
 

@@ -1,7 +1,8 @@
-"""One tree of errors; each class knows its gRPC code, its reason, and whether it is *definite*.
+"""The server's error hierarchy. Each class defines its gRPC code, its reason, and whether it is definite.
 
-Definite: the request did not take effect and never will. A client may retry a definite, retryable error blindly; what is
-not definite is retried only where the server can tell the retry from the first try.
+An error is *definite* if the request did not take effect and never will. A client may always retry after a
+definite, retryable error. After an indefinite error it may retry only if the server can deduplicate the
+request.
 """
 
 from __future__ import annotations
@@ -9,18 +10,21 @@ from __future__ import annotations
 from typing import ClassVar
 
 DOMAIN = "kvnode"
-"""`google.rpc.ErrorInfo.domain` of every error."""
+"""The `google.rpc.ErrorInfo.domain` of every error."""
 
 
 class KvnodeError(Exception):
-    """The root. `metadata` goes into ErrorInfo, as text."""
+    """The base class of errors that are sent to clients and peers. `metadata` is sent in ErrorInfo."""
 
     code: ClassVar[int] = 13
-    """grpc.StatusCode value: INTERNAL."""
+    """The numeric `grpc.StatusCode`. 13 is INTERNAL."""
     reason: ClassVar[str] = "INTERNAL"
     definite: ClassVar[bool] = False
     retry_after_ms: int | None = None
-    """For google.rpc.RetryInfo; None: a blind retry does not help. Of the class, or of one error that knows better."""
+    """The delay for google.rpc.RetryInfo, or None if a plain retry will not help.
+
+    An instance may override it.
+    """
 
     def __init__(self, message: str, **metadata: object) -> None:
         super().__init__(message)
@@ -29,7 +33,7 @@ class KvnodeError(Exception):
 
 
 class InvalidRequest(KvnodeError):
-    """A field is missing, too long, or contradicts another. `field` is its path."""
+    """A request field is missing, too long, or conflicts with another field. `field` is its path."""
 
     code = 3
     reason = "INVALID_ARGUMENT"
@@ -42,7 +46,10 @@ class InvalidRequest(KvnodeError):
 
 
 class NotLeader(KvnodeError):
-    """This node does not lead the shard and could not forward; `leader` is "host:port" where known."""
+    """This node is not the shard's leader and could not forward the request.
+
+    The metadata `leader` is the leader's "host:port", if known.
+    """
 
     code = 9
     reason = "NOT_LEADER"
@@ -51,7 +58,7 @@ class NotLeader(KvnodeError):
 
 
 class NoLeader(KvnodeError):
-    """The shard has no leader now, or it was lost before the request was proposed."""
+    """The shard has no leader, or lost its leader before the request was proposed."""
 
     code = 14
     reason = "NO_LEADER"
@@ -60,14 +67,14 @@ class NoLeader(KvnodeError):
 
 
 class OutcomeUnknown(KvnodeError):
-    """The write was proposed and its leader was lost: it may take effect, or not."""
+    """The leader was lost after the write was proposed. The write may or may not take effect."""
 
     code = 14
     reason = "OUTCOME_UNKNOWN"
 
 
 class Conflict(KvnodeError):
-    """A transaction lost against another."""
+    """The transaction was aborted because it conflicted with another transaction."""
 
     code = 10
     reason = "CONFLICT"
@@ -76,7 +83,7 @@ class Conflict(KvnodeError):
 
 
 class CompareFailed(KvnodeError):
-    """The key's revision is not what the caller expected; `revision` says what it is (0: absent)."""
+    """The key does not have the expected revision. The metadata `revision` is the actual one (0: absent)."""
 
     code = 9
     reason = "COMPARE_FAILED"
@@ -84,7 +91,7 @@ class CompareFailed(KvnodeError):
 
 
 class NotANumber(KvnodeError):
-    """The key holds something to which nothing can be added, and which is neither more nor less than a number."""
+    """The operation needs a number, but the key's value is not a signed 64-bit integer."""
 
     code = 9
     reason = "NOT_A_NUMBER"
@@ -92,7 +99,7 @@ class NotANumber(KvnodeError):
 
 
 class ChangeRefused(KvnodeError):
-    """The cluster's members cannot change in this way; the message says what can be done."""
+    """A change to the cluster's members or access rules is not allowed. The message has advice."""
 
     code = 9
     reason = "CHANGE_REFUSED"
@@ -100,8 +107,11 @@ class ChangeRefused(KvnodeError):
 
 
 class SessionExpired(KvnodeError):
-    """The request's id is too old, or its clock too far ahead, to know whether it was executed before: this attempt was not,
-    and never will be. `clock` is what a new request's `started` should be."""
+    """The request id is too old, or too far in the future, for the server to deduplicate the request.
+
+    This attempt was not executed and never will be, but an earlier attempt may have been. The metadata
+    `clock` is the value to use as `started` in a new request.
+    """
 
     code = 9
     reason = "SESSION_EXPIRED"
@@ -109,7 +119,7 @@ class SessionExpired(KvnodeError):
 
 
 class SessionLost(KvnodeError):
-    """The session saw a history of its shards that is not this cluster's: it was made anew, or is another one."""
+    """The session token comes from another cluster, or from before this cluster was restored or recreated."""
 
     code = 9
     reason = "SESSION_LOST"
@@ -117,7 +127,7 @@ class SessionLost(KvnodeError):
 
 
 class LeaseEnded(KvnodeError):
-    """The lease has expired or was revoked, for good; nothing was written."""
+    """The lease has expired or was revoked, and cannot be renewed. Nothing was written."""
 
     code = 9
     reason = "LEASE_ENDED"
@@ -125,7 +135,7 @@ class LeaseEnded(KvnodeError):
 
 
 class Unsupported(KvnodeError):
-    """The cluster's level does not have this yet."""
+    """The request needs a higher cluster version than the cluster has."""
 
     code = 12
     reason = "UNSUPPORTED"
@@ -133,7 +143,7 @@ class Unsupported(KvnodeError):
 
 
 class Compacted(KvnodeError):
-    """This replica does not remember the changes that a watch would have to be told next."""
+    """The replica no longer has the events that a watch needs next."""
 
     code = 11
     reason = "COMPACTED"
@@ -150,7 +160,7 @@ class Overloaded(KvnodeError):
 
 
 class NoSpace(KvnodeError):
-    """The store or the disk has no room for the write. Nothing was stored."""
+    """The store or the disk has no space for the write. Nothing was stored."""
 
     code = 8
     reason = "NO_SPACE"
@@ -158,7 +168,7 @@ class NoSpace(KvnodeError):
 
 
 class DeadlineExpired(KvnodeError):
-    """The caller's deadline passed before the request was proposed."""
+    """The client's deadline expired before the request was proposed."""
 
     code = 4
     reason = "DEADLINE_EXCEEDED"
@@ -166,14 +176,14 @@ class DeadlineExpired(KvnodeError):
 
 
 RESTORE = (
-    "restore the whole data directory from a copy made after this node last ran; an older one has forgotten what the node "
-    "promised to the others, and must never be started"
+    "restore the whole data directory from a copy made after this node last ran; never start the node from "
+    "an older copy, which lacks votes and writes that it has acknowledged"
 )
-"""What to do about a data directory that is damaged."""
+"""The advice that ends error messages about a corrupt data directory."""
 
 
 class Corrupt(KvnodeError):
-    """Stored bytes are not what was written. The shard stops; its peers can repair it."""
+    """Stored data is corrupt. The replica stops, and can be repaired from its peers."""
 
     code = 15
     reason = "CORRUPT"
@@ -181,11 +191,11 @@ class Corrupt(KvnodeError):
 
 
 class DamagedRow(Corrupt):
-    """One stored row is not what was written. The shard's other rows are served until it is repaired (`peer.scrubber`)."""
+    """One stored row is corrupt. The replica serves its other rows until the scrubber has repaired it."""
 
 
 class Unavailable(KvnodeError):
-    """The node is starting, stopping or cut off; nothing was stored."""
+    """The node is starting, stopping or partitioned from its peers. Nothing was stored."""
 
     code = 14
     reason = "UNAVAILABLE"
@@ -194,7 +204,7 @@ class Unavailable(KvnodeError):
 
 
 class NotAMember(KvnodeError):
-    """The node has an empty data directory, and no cluster has taken it in yet; the message says what to do about that."""
+    """The node has an empty data directory and has not joined a cluster yet. The message says what to do."""
 
     code = 14
     reason = "NOT_A_MEMBER"
@@ -203,7 +213,7 @@ class NotAMember(KvnodeError):
 
 
 class Unauthenticated(KvnodeError):
-    """Nobody knows who calls: a certificate or token is missing, unknown, or over."""
+    """The client's certificate or token is missing, unknown or expired."""
 
     code = 16
     reason = "UNAUTHENTICATED"
@@ -211,7 +221,7 @@ class Unauthenticated(KvnodeError):
 
 
 class PermissionDenied(KvnodeError):
-    """The caller is known, and may not do this."""
+    """The client is authenticated but not authorized for this request."""
 
     code = 7
     reason = "PERMISSION_DENIED"
@@ -219,7 +229,7 @@ class PermissionDenied(KvnodeError):
 
 
 class WrongCluster(KvnodeError):
-    """A peer of another cluster, another protocol version, or no member at all."""
+    """A peer belongs to another cluster, uses an unsupported protocol version, or is not a member."""
 
     code = 7
     reason = "WRONG_CLUSTER"
@@ -227,13 +237,13 @@ class WrongCluster(KvnodeError):
 
 
 class OldCopy(WrongCluster):
-    """A node's data directory is an old copy: it has forgotten what the node promised since."""
+    """A node was started from a stale copy of its data directory, which lacks data it has acknowledged."""
 
     reason = "OLD_COPY"
 
 
 class StaleShardMap(KvnodeError):
-    """This node does not hold the shard that the caller routed here for."""
+    """This node does not host the shard for which the client routed the request here."""
 
     code = 9
     reason = "WRONG_SHARD"
@@ -242,7 +252,7 @@ class StaleShardMap(KvnodeError):
 
 
 class UnusableDirectory(Exception):
-    """The data directory is none, or this process may not use it. A person must see to it; no client ever sees this."""
+    """The data directory is invalid or inaccessible, and an operator must fix it. Clients never see this."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
@@ -250,4 +260,4 @@ class UnusableDirectory(Exception):
 
 
 class UnknownFormat(UnusableDirectory):
-    """The data directory is of a format that this release does not read, or nobody can say of which. Nothing was changed."""
+    """The data directory's format is unknown or not supported by this release. Nothing was changed."""

@@ -1,4 +1,4 @@
-"""Errors as gRPC knows them: a status code, and google.rpc details that programs can read; and back again for peers."""
+"""Converts between `KvnodeError` and gRPC statuses with machine-readable google.rpc details."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _CLASSES: dict[str, type[KvnodeError]] = {
 
 
 def to_status(error: KvnodeError) -> status_pb2.Status:
-    """The rich status of an error."""
+    """Return the google.rpc.Status for an error, with ErrorInfo, RetryInfo and BadRequest details."""
     status = status_pb2.Status(code=error.code, message=error.message)
     _pack(status, error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=error.metadata))
     if error.retry_after_ms is not None:
@@ -48,13 +48,13 @@ def _pack(status: status_pb2.Status, detail: Any) -> None:
 async def abort(
     context: grpc.aio.ServicerContext[Any, Any], error: KvnodeError, trailing: Sequence[tuple[str, str]] = ()
 ) -> None:
-    """Ends the call with the error, and more trailing metadata; never returns."""
+    """Abort the call with `error` and the additional `trailing` metadata. This never returns."""
     details = to_status(error).SerializeToString()
     await context.abort(CODES[error.code], error.message, ((DETAILS_KEY, details), *trailing))
 
 
 async def answer(context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable[Response]) -> Response:
-    """The response, or the call's end with the error that comes instead."""
+    """Return the result of `outcome`, or abort the call if it raises a `KvnodeError`."""
     try:
         return await outcome
     except KvnodeError as error:
@@ -63,12 +63,12 @@ async def answer(context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable
 
 
 def finish(call: Any, error: KvnodeError) -> None:
-    """The same for a call of kvwire's that no task serves."""
+    """Finish a kvwire call with `error`. Inline handlers, which have no task, use this instead of `abort`."""
     call.finish(error.code, error.message, ((DETAILS_KEY, to_status(error).SerializeToString()),))
 
 
 def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:
-    """The same facts, for one operation of a batch."""
+    """Convert an error to the result of one operation in a batch."""
     result = kv_pb2.OperationError(
         code=error.code, message=error.message, reason=error.reason, metadata=error.metadata
     )
@@ -78,7 +78,7 @@ def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:
 
 
 def from_rpc_error(error: grpc.RpcError) -> KvnodeError | None:
-    """The error that another node of this cluster answered; None where it is the transport's own."""
+    """Return the error that a peer sent, or None if the failure came from the transport."""
     metadata: Any = error.trailing_metadata() or ()
     raw = next((value for key, value in metadata if key == DETAILS_KEY), None)
     if raw is None:
@@ -92,7 +92,7 @@ def from_rpc_error(error: grpc.RpcError) -> KvnodeError | None:
 
 
 def rebuilt(reason: str, message: str, metadata: Mapping[str, str]) -> KvnodeError:
-    """The error that another node has said this of."""
+    """Reconstruct an error from the reason, message and metadata that a peer sent."""
     cls = _CLASSES.get(reason, KvnodeError)
     if cls is InvalidRequest:
         field = metadata.get("field", "request")

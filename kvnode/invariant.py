@@ -1,16 +1,21 @@
-"""What must hold, or the node stops.
+"""Assertions that halt the node when they fail.
 
-A broken invariant means that memory no longer says what the disk and the other nodes agreed on. Going on could lose or
-invent data, so the driver halts the node; nobody else catches this.
+A violated invariant means that the state in memory no longer matches the disk or the other nodes. Continuing
+could lose or invent data, so the driver halts the node.
 """
 
 
 class InvariantViolated(BaseException):
-    """Never caught outside the driver, which halts the node. A `BaseException`, so that no `except Exception` hides it."""
+    """An invariant does not hold. Only the driver catches this, and then halts the node.
+
+    It derives from `BaseException` so that `except Exception` cannot hide it.
+    """
 
 
 def invariant(condition: object, message: str, *values: object) -> None:
-    """Demand `condition`; unlike `assert` it survives `python -O`. `values` are put into the message by `%`, and only if it
-    fails."""
+    """Raise `InvariantViolated` unless `condition` is true.
+
+    Unlike `assert`, this also runs under `python -O`. `message % values` is formatted only on failure.
+    """
     if not condition:
         raise InvariantViolated(message % values if values else message)

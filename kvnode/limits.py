@@ -1,6 +1,7 @@
-"""Every bound of the server, in one place, checked when a request arrives.
+"""The server's fixed limits on request sizes, queue lengths and retained state.
 
-A bound is part of the API: what it refuses is refused with its name and the number, before anything is stored.
+Limits are part of the API. A request that exceeds one is rejected before anything is stored, with an error
+that names the limit and its value.
 """
 
 from typing import Final
@@ -9,18 +10,18 @@ from kvnode.errors import Overloaded
 
 
 def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: str | None = None) -> None:
-    """Raises `Overloaded` if `count`, with the one that comes, is more than the limit."""
+    """Raise `Overloaded` if `count`, which includes the new request, exceeds `limit`."""
     if count > limit:
         where = {name: value for name, value in (("shard", shard), ("node", node)) if value is not None}
-        place = ", ".join(f"{name} {value}" for name, value in where.items())
-        raise Overloaded(f"{place}: {limit} {what}, which is the maximum", **where)
+        location = ", ".join(f"{name} {value}" for name, value in where.items())
+        raise Overloaded(f"{location}: {limit} {what}, which is the maximum", **where)
 
 
 class SharedLimit:
-    """Counts a resource that all callers share, and keeps a reserve for users who hold little of it (invariant 21).
+    """A counter for a shared resource, with a reserve for users who hold little of it (invariant 21).
 
-    Any caller may use the whole limit. Above it, a user may still hold a sixteenth of the limit, until the total is twice the
-    limit. A `user` is a name, or empty for a node or an anonymous caller, which have no reserve.
+    Any caller may use the whole limit. Above the limit, a user may still hold up to a sixteenth of it, until
+    the total reaches twice the limit. `user` is empty for nodes and anonymous callers, which have no reserve.
     """
 
     def __init__(self, what: str, *, shard: int | None = None, node: str | None = None) -> None:
@@ -31,7 +32,7 @@ class SharedLimit:
         self._node = node
 
     def acquire(self, user: str, limit: int, amount: int = 1) -> None:
-        """Count `amount` more for the user. Raises `Overloaded` if neither the limit nor the reserve has room for it."""
+        """Add `amount` for the user. Raise `Overloaded` if it fits in neither the limit nor the reserve."""
         held = self.held_by(user) + amount
         total = self.total + amount
         if total > limit and not (user and held <= limit // 16 and total <= 2 * limit):
@@ -44,7 +45,7 @@ class SharedLimit:
         return self._by_user.get(user, 0)
 
     def release(self, user: str, amount: int = 1) -> None:
-        """Undo `acquire`."""
+        """Subtract an amount that `acquire` added for the user."""
         self.total -= amount
         self._by_user[user] -= amount
         if not self._by_user[user]:
@@ -52,158 +53,226 @@ class SharedLimit:
 
 
 KEY_SIZE_BYTES_MAX: Final = 400
-"""Keys are LMDB keys with a prefix of shard and space; LMDB takes 511 bytes."""
+"""LMDB allows keys of 511 bytes, which must also hold the prefix for the shard and key space."""
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""A whole request, also a batch. It bounds what one client can make the server buffer."""
+"""The size of a whole request or batch. It bounds how much a client can make the server buffer."""
 
 BATCH_OPERATIONS_MAX: Final = 1_024
 TRANSACTION_OPERATIONS_MAX: Final = 128
 TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
-"""What the reads of one branch may return from one shard: both branches of it fit into a peer's message."""
+"""The read results of one branch from one shard. The results of both branches must fit in a peer message."""
 TRANSACTION_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
-"""What a whole transaction may answer: less than clients receive by default (4 MiB); it becomes a part of one log entry."""
+"""The size of a transaction's response, which is stored in one log entry.
+
+It is below the 4 MiB that gRPC clients accept by default.
+"""
 TRANSACTIONS_PREPARED_PER_SHARD_MAX = 1_024
 TRANSACTIONS_PREPARED_SIZE_BYTES_MAX = 16 * 1024 * 1024
-"""What the shard's prepared transactions stage, together. Beyond either: OVERLOADED."""
+"""The staged writes of all prepared transactions of a shard.
+
+Exceeding this size or the count above gives OVERLOADED.
+"""
 TRANSACTION_RANGES_PER_SHARD_MAX = 256
-"""Prefixes locked by the shard's prepared transactions, together; each write looks at all of them. Beyond: OVERLOADED."""
+"""The prefixes locked by all prepared transactions of a shard.
+
+Every write checks all of them. Exceeding this gives OVERLOADED.
+"""
 TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384
-"""Ends of transactions that a shard remembers, against late messages; older ones move its horizon."""
+"""The transaction outcomes that a shard remembers in order to handle late messages.
+
+Dropping an older one advances the shard's GC threshold for transactions.
+"""
 TRANSACTION_WAITING_EVENTUAL_MAX = 4_096
 TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX = 16 * 1024 * 1024
-"""Eventual writes of one shard that wait for transactions to end; beyond either, the leader sequences none."""
+"""The eventual writes of a shard that are blocked by transactions.
+
+Above this size or the count above, the leader sequences no more eventual writes.
+"""
 LOCK_WAITERS_PER_SHARD_MAX = 1_024
-"""Requests of one node that wait for locks of one shard. Beyond: OVERLOADED."""
+"""The requests on one node that wait for locks of one shard. Exceeding this gives OVERLOADED."""
 TURNS_PER_KEY_MAX: Final = 4_096
-"""Transactions that stand in line to read one key. Beyond: OVERLOADED."""
+"""The transactions that queue for a reservation on one key. Exceeding this gives OVERLOADED."""
 TRANSACTIONS_COORDINATED_MAX = 8_192
-"""Of one node: transactions under way, and requests to shards for them, those that resolve too."""
+"""The transactions that one node coordinates, and its shard requests for them, including those that resolve
+them.
+"""
 
 CLIENT_SESSIONS_PER_SHARD_MAX = 10_000
 CLIENT_SESSION_IDLE_MS_MAX: Final = 30 * 60 * 1000
-"""By the stamps of the shard's log entries."""
+"""The idle time after which a client session expires, measured by the timestamps of the shard's log entries.
+"""
 CLIENT_RESULTS_PER_SESSION_MAX = 4_096
-"""Results of one client's unacknowledged writes, in one shard: more than a client has under way."""
+"""The unacknowledged write results kept per client and shard. It exceeds what a client has in flight."""
 CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX = 4 * 1024 * 1024
-"""The same in bytes, since the answers of transactions may be large; the largest of them fits."""
+"""The total size of the results kept per client and shard. The largest transaction response fits in it."""
 CLIENT_RESULTS_SIZE_BYTES_MAX = 32 * 1024 * 1024
-"""Of all clients' results in one shard; the longest idle clients' go first."""
+"""The total size of all clients' results in one shard.
+
+The results of the longest idle client are evicted first.
+"""
 
 RANGE_LIMIT_DEFAULT: Final = 100
 RANGE_LIMIT_MAX: Final = 1_000
 RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
-"""A page ends early before its answer outgrows what clients receive by default (4 MiB)."""
+"""A page ends early to stay below the 4 MiB that gRPC clients accept by default."""
 
 BATCH_RESPONSE_SIZE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Reads of a batch whose values do not fit any more fail with OVERLOADED, and are asked again."""
+"""Reads whose values no longer fit in a batch's response fail with OVERLOADED, and the client retries them.
+"""
 
 ACKS_MAX: Final = 7
-"""`acks` of an eventual write: at most the replicas of a shard."""
+"""The highest `acks` of an eventual write, which is also the highest replication factor."""
 SESSION_TOKEN_SIZE_BYTES_MAX: Final = 64 * 1024
 
 PROPOSALS_PER_SHARD_MAX = 4_096
-"""Strong writes of one shard between proposal and answer. Beyond: OVERLOADED. At 10,000/s this is 0.4 s of work."""
+"""The strong writes of one shard that are proposed but not yet answered.
+
+At 10,000 writes per second this is 0.4 s of work. Exceeding it gives OVERLOADED.
+"""
 PROPOSED_SIZE_BYTES_MAX = 64 * 1024 * 1024
-"""The same, in bytes, for the whole node."""
+"""The total size of the proposed but unanswered writes on one node."""
 READS_PER_SHARD_MAX = 16_384
-"""Strong reads of one shard that wait for a quorum round."""
+"""The strong reads of one shard that wait for a quorum round."""
 PENDING_EVENTUAL_PER_SHARD_MAX = 65_536
-"""Eventual writes held without a place in the log; a node cut off from the others fills this, then says OVERLOADED."""
+"""The eventual writes of one shard that are not in its log yet.
+
+A partitioned node reaches this limit and then returns OVERLOADED.
+"""
 DEADLINE_S_MAX: Final = 3_600.0
-"""A caller that would wait for longer is treated as one without a deadline."""
+"""A longer deadline is treated as no deadline."""
 REQUEST_WAIT_S_MAX: Final = 30.0
-"""A request waits on a node for at most this long, whatever its deadline. The SDK then sends it again."""
+"""The longest time that a request waits on a node, regardless of its deadline. The SDK then resends it."""
 PARKED_MAX = 32_768
-"""Operations of all callers that wait on one node for a session, a lock or a turn. Beyond: OVERLOADED."""
+"""The operations on one node that wait for a session, a lock or a key reservation.
+
+Exceeding this gives OVERLOADED.
+"""
 PARKED_SIZE_BYTES_MAX = 128 * 1024 * 1024
-"""Bytes that parked requests hold on one node: the requests, and the finished reads of batches. Beyond: OVERLOADED."""
+"""The memory that parked requests hold on one node, including the finished reads of batches.
+
+Exceeding this gives OVERLOADED.
+"""
 PARKED_SIZE_BYTES_FREE: Final = 8 * 1024
-"""So much of each request is not counted, so that large requests cannot keep small ones from waiting."""
+"""The bytes of each request that are not counted, so that large requests cannot keep small ones from parking.
+"""
 FORWARDS_IN_FLIGHT_MAX = 4_096
-"""Forwarded requests of one node; also its requests that wait for leaders. Renewals and parked reads have their own limits."""
+"""The requests that one node has forwarded or that wait for a leader.
+
+Lease renewals and parked reads have their own limits.
+"""
 FORWARDS_PER_PEER_MAX = 1_000
-"""Forwards that are with one peer at a time, which is fewer than an idle peer admits. The others queue on this node."""
+"""The forwarded requests in flight to one peer.
+
+This is fewer than an idle peer admits. The rest queue on this node.
+"""
 FORWARDS_UNQUEUED_PER_USER = 16
-"""A user's first forwards in flight skip that queue, because the requests ahead of them may wait for locks."""
+"""This many forwards per user bypass the per-peer queue, because the requests ahead of them may be waiting
+for locks.
+"""
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
-"""For callers that set no deadline."""
+"""The timeout of requests that have no deadline."""
 
 PEER_MESSAGE_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
 APPEND_SIZE_BYTES_MAX: Final = 1024 * 1024
-"""Entries of one AppendRequest, over all its shards; one larger entry still goes alone."""
+"""The size of the entries in one AppendRequest, over all its shards. A larger entry is sent by itself."""
 APPENDS_IN_FLIGHT_MAX = 8
-"""Unanswered AppendRequests a peer: the pipeline's depth."""
+"""The unanswered AppendRequests per peer, which is the depth of the replication pipeline."""
 EVENTUAL_BATCH_WRITES_MAX: Final = 1_024
 SNAPSHOT_CHUNK_SIZE_BYTES: Final = 48 * 1024
 SNAPSHOTS_SENT_AT_ONCE_MAX: Final = 2
-"""By one node: each holds a read transaction of the store, and the log's tail behind it."""
+"""The snapshots that one node sends at a time. Each pins a read transaction and the log entries after it."""
 LOG_TAIL_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Flushed entries that a shard keeps in memory for slow followers, besides the bound on their number."""
+"""The size of the flushed entries that a shard keeps in memory for lagging followers.
+
+The setting `replication.entries_retained` limits their number.
+"""
 LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT: Final = 64 * 1024 * 1024
-"""The same while a follower installs a snapshot, so that it need not take the next one right after."""
+"""The larger limit that applies while a follower installs a snapshot, so that it does not need another
+snapshot right afterwards.
+"""
 EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
 RANGE_ROWS_SCANNED_MAX = 20_000
-"""Rows that one page of a range looks at, tombstones too; the page ends there, however few keys it has found."""
+"""The rows, including tombstones, that one page of a range may scan. The page then ends, even if it is empty.
+"""
 SUPERSEDED_KEPT_PER_SHARD = 1_024
-"""The latest superseded eventual writes whose reason can still be asked for."""
+"""The number of recent superseded eventual writes for which clients can still query the reason."""
 PLACED_KEPT_PER_SHARD = 8_192
-"""The latest applied eventual writes whose place in the log can still be asked for; older ones answer SETTLED."""
+"""The number of recent eventual writes whose log index can still be queried.
+
+Older ones are reported as SETTLED.
+"""
 EVENTS_KEPT = 10_000
-"""Failure detector's events kept durably."""
+"""The number of failure detector events that are kept on disk."""
 METRICS_CONNECTIONS_MAX: Final = 64
-"""Of the server of metrics, open at once; one more is closed without a word."""
+"""The open connections to the metrics server. Further connections are closed without a response."""
 FAULTS_MAX: Final = 64
-"""Injected faults of one node at a time: each message is held against all of them."""
+"""The injected faults that are active on one node. Every message is checked against all of them."""
 
 SHARDS_MAX: Final = 1_024
 NODES_MAX: Final = 100
 NODE_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
-"""What a configuration may call a node. (A member's name may end with the number of its data directory besides: "n3~2".)"""
+"""The pattern of configured node names. A member name may add the number of its data directory, as in "n3~2".
+"""
 
 CLOCK_SKEW_MS_MAX: Final = 500
-"""How far a stamp may be ahead of the leader's clock before it counts as the leader's time plus this; replicas must agree
-on it, so it is not a configuration."""
+"""A timestamp that is further ahead of the leader's clock is clamped to the leader's time plus this.
+
+It is not a setting, because all replicas must use the same value.
+"""
 SEQUENCE_ENTRY_WRITES_MAX: Final = 256
 SEQUENCE_ENTRY_SIZE_BYTES_MAX: Final = 256 * 1024
 SEQUENCE_ENTRIES_IN_FLIGHT_MAX: Final = 4
-"""Full log entries of eventual writes that are proposed and not applied, for each shard; or as much in smaller ones."""
+"""The full log entries of eventual writes that a shard may have proposed but not applied, or the same amount
+in smaller entries.
+"""
 COLLECT_TOMBSTONES_MAX = 1_000
-"""Tombstones that one log entry collects: bounds the work of its apply."""
+"""The tombstones that one log entry garbage-collects. This bounds the time to apply the entry."""
 APPLY_ENTRIES_MAX: Final = 256
-"""Entries applied in one turn of the event loop, so that a catching-up shard leaves time for heartbeats."""
+"""The entries applied per event loop iteration, so that a shard that is catching up leaves time for
+heartbeats.
+"""
 APPLY_EVENTS_MAX: Final = 512
-"""The same in keys, for entries that write many; the last one goes beyond it."""
+"""The key changes applied per event loop iteration. The last entry may exceed this."""
 
 WATCHES_MAX = 100_000
-"""Of one node; a watch counts once for each of its shards. Beyond: OVERLOADED."""
+"""The watches on one node, counting each watch once per shard. Exceeding this gives OVERLOADED."""
 WATCH_REQUESTS_SIZE_BYTES_MAX = 64 * 1024 * 1024
-"""Of all of them: they are kept."""
+"""The total size of the requests of a node's watches, which stay in memory."""
 WATCHES_RESERVED_PER_USER = 100
-"""A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock the others out."""
+"""A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock out
+others.
+"""
 WATCH_FILTERS_ALIKE_MAX = 1_024
-"""Different filters in one shard for the same key, or whose bounds begin alike: a write there looks at all of them."""
+"""The distinct filters of a shard that share a key or the common prefix of their bounds.
+
+A write to such a key checks all of them.
+"""
 WATCH_PAGE_EVENTS_MAX = 256
 WATCH_PAGE_SIZE_BYTES_MAX: Final = 64 * 1024
-"""Of one response; a larger event goes alone."""
+"""The size of one watch response. A larger event is sent by itself."""
 WATCH_STALENESS_MS_MIN: Final = 1_000
-"""Staleness is known from heartbeats: with a bound near their interval a watch would end all the time."""
+"""Staleness is measured by heartbeats, so a bound near the heartbeat interval would fail watches constantly.
+"""
 WATCH_STALENESS_MS_DEFAULT: Final = 5_000
 WATCH_MARK_MS_MIN: Final = 100
 
 KEY_TTL_MS_MIN = 100
 KEY_TTL_MS_MAX = 100 * 366 * 86_400_000
 LEASE_TTL_MS_MIN = 5_000
+"""The shortest lease TTL. An election must fit between two renewals."""
 LEASE_TTL_MS_MAX = 86_400_000
-"""An election must fit between two renewals."""
 LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 200_000
-"""They are in memory. Beyond: OVERLOADED."""
+"""The leases of one shard, which are all kept in memory. Exceeding this gives OVERLOADED."""
 RENEW_LEASES_MAX: Final = 10_000
 RENEWALS_PER_CALLER_MAX = 250_000
-"""Lease ids in the renewals in flight of one user, or of one connection without a user. Beyond: OVERLOADED."""
+"""The lease ids in the in-flight renewals of one user, or of one anonymous connection.
+
+Exceeding this gives OVERLOADED.
+"""
 RENEW_CALL_WEIGHT: Final = 100
-"""A renewal counts as this many more ids for each shard that it concerns."""
+"""A renewal counts as this many additional lease ids for each shard that it involves."""
 LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
-"""Leases that one entry ends, and keys that it deletes: bounds the work of its apply."""
+"""The leases and keys that one log entry expires. This bounds the time to apply the entry."""

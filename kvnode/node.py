@@ -354,7 +354,7 @@ class Node:
         )
         self.watches.on_traced = episodes.on_delivered
         self.timekeeper = Lessor(self.local, ports.monotonic or self.loop.time)
-        leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
+        leases = LeaseRouter(self.router, self.timekeeper, config.clock.drift_max)
         overload = AdmissionController(self.me.node, lambda: self.config.security.waiting_per_user_max)
         self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls, overload)
         self.backups, self.repairs, self.local.intake.damaged = (

@@ -1,4 +1,4 @@
-"""Types that all packages use."""
+"""Basic types that are shared by all server packages."""
 
 from __future__ import annotations
 
@@ -6,26 +6,29 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 Shard = int
-"""A shard's number, from 0."""
+"""A shard number, starting at 0."""
 Index = int
-"""A place in a shard's log, from 1; 0 is before the first."""
+"""An index in a shard's log, starting at 1. 0 is the position before the first entry."""
 Term = int
-"""A Raft term, from 1; 0 is before the first."""
+"""A Raft term, starting at 1. 0 means that there has been no term yet."""
 NodeName = str
-"""A member's name."""
+"""The name of a cluster member."""
 Seconds = float
-"""A monotonic time or a duration."""
+"""A monotonic time or a duration, in seconds."""
 Hlc = int
-"""A hybrid logical clock stamp: Unix milliseconds << 16 | counter."""
+"""A hybrid logical clock timestamp: Unix milliseconds << 16 | counter."""
 
 
 Change = bytes | int | None
-"""What a write does to a key: a new value, something to add to the number it holds, or its deletion."""
+"""The effect of a write on a key: bytes set the value, an int increments it, and None deletes the key."""
 
 
 class Value:
-    """In place of a named tuple, for what every request makes: mypyc compiles the making of a class, and leaves that of named
-    tuples and dataclasses to the interpreter. Never changed once it is made."""
+    """The base class of immutable value objects on the request path.
+
+    It replaces NamedTuple and dataclass there, because mypyc compiles the constructors of ordinary classes
+    only.
+    """
 
     __slots__ = ()
 
@@ -46,7 +49,7 @@ class Value:
 
 
 class Entry(Value):
-    """One entry of a shard's log, in memory."""
+    """An entry of a shard's Raft log, in memory."""
 
     __slots__ = ("data", "index", "kind", "term")
 
@@ -54,7 +57,7 @@ class Entry(Value):
         self.index = index
         self.term = term
         self.kind = kind
-        """`EntryKind` of replication.proto."""
+        """An `EntryKind` from replication.proto."""
         self.data = data
         """A serialized `Command`."""
 
@@ -63,8 +66,10 @@ class Entry(Value):
 
 
 class HardState(NamedTuple):
-    """What Raft must remember before it answers (Ongaro 2014, figure 3.1: currentTerm, votedFor), and the commit index,
-    which is only a hint that shortens recovery."""
+    """The state that Raft must persist before it responds (Ongaro 2014, figure 3.1: currentTerm, votedFor).
+
+    `commit` is only a hint that shortens recovery.
+    """
 
     term: Term = 0
     vote: NodeName = ""
@@ -72,18 +77,18 @@ class HardState(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """Who accepted an eventual write: a node in one of its incarnations."""
+    """The node, and its incarnation, that accepted an eventual write."""
 
     node: NodeName
     incarnation: int
 
 
 class Txn(NamedTuple):
-    """A transaction over several shards. Of two, the smaller is the older."""
+    """The identity of a cross-shard transaction. An older transaction compares as smaller."""
 
     start: Hlc
     id: bytes
 
     def __str__(self) -> str:
-        """Its public name, "start.id"."""
+        """Return the public name of the transaction, "start.id"."""
         return f"{self.start}.{self.id.hex()}"

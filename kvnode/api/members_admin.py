@@ -113,5 +113,5 @@ def _missing_majority(node: Node) -> str:
     names = ", ".join(silent)
     return (
         f"{names} do not answer, and without them there is no majority. Start them with their data directories. Only if "
-        f"these are lost for good: stop {node.me.node}, and see what `kvnode recover` says there"
+        f"these are lost for good: stop {node.me.node}, and see what `kvnode force-new-cluster` says there"
     )

@@ -65,7 +65,7 @@ def first_map(
     uid: str,
     history: int,
     now_ms: int,
-    serves_alone: bool,
+    allow_underreplicated: bool,
     trust_users: bool,
 ) -> ClusterMap:
     """Return the map of the restored cluster, which has invited the other configured nodes. `history` is 64 random bits."""
@@ -81,7 +81,7 @@ def first_map(
     cluster_map.has_lost_history = True
     cluster_map.epoch = now_ms  # Clients take it for newer than theirs.
     cluster_map.access.CopyFrom(generation.inherited_rules(header.access, trust_users))
-    cluster_map.restoring = not serves_alone and len(cluster_map.members) > 1
+    cluster_map.restoring = not allow_underreplicated and len(cluster_map.members) > 1
     return cluster_map
 
 

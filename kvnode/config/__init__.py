@@ -1,1 +1,1 @@
-"""What an operator may set: the fields with their trade-offs, and the layers that their values come from."""
+"""A node's configuration: the settings, their validation, and the sources that values are read from."""

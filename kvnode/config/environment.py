@@ -1,6 +1,7 @@
-"""Settings in the environment, `KVNODE_SECTION__FIELD`, as pydantic-settings reads them.
+"""Reads settings from `KVNODE_SECTION__FIELD` environment variables with pydantic-settings.
 
-A module of its own, so that nobody loads that library where no such variable is set. Knows no setting's meaning.
+This is a separate module so that the library, which is slow to import, is loaded only if such a variable is
+set.
 """
 
 from __future__ import annotations
@@ -15,15 +16,17 @@ from pydantic_settings import BaseSettings, EnvSettingsSource
 def read_environment(
     model: type[BaseModel], environ: Mapping[str, str], prefix: str, delimiter: str
 ) -> dict[str, Any]:
-    """The settings in `environ`, by sections, which are the fields of `model`. Raises ValueError (SettingsError) where what
-    stands for a whole table is not JSON.
+    """Return the settings in `environ`, grouped by section. The sections are the fields of `model`.
+
+    Raises:
+        ValueError: A variable that sets a whole table does not contain valid JSON.
     """
     settings = cast("type[BaseSettings]", type("Settings", (model, BaseSettings), {}))
     return _Source(settings, environ, prefix, delimiter)()
 
 
 class _Source(EnvSettingsSource):
-    """Reads a given environment instead of the process's."""
+    """A settings source that reads the given mapping instead of `os.environ`."""
 
     def __init__(
         self, settings: type[BaseSettings], environ: Mapping[str, str], prefix: str, delimiter: str

@@ -1,6 +1,6 @@
-"""The kinds of values that settings have: sizes, addresses, names; each with what it says when a value is none.
+"""Value types of settings, such as sizes, addresses and names, with their parsers and error messages.
 
-Owns parsing of single values. Never looks at two of them at once: that is `kvnode.config.settings`.
+Each parser checks a single value. Constraints between settings are in `kvnode.config.settings`.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ _HEADERS = re.compile(rf"{_HEADER}(,{_HEADER})*")
 
 
 def _size(value: object) -> object:
-    """Bytes from a number or from text such as "64MiB"."""
+    """Convert text such as "64MiB" to bytes. Other values are returned unchanged."""
     if not isinstance(value, str):
         return value
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value)
     if not match or match[2].upper() not in _UNITS:
-        raise ValueError('must be a number of bytes, or text as "64MiB"')
+        raise ValueError('must be a number of bytes or a size such as "64MiB"')
     return (
         int(float(match[1]) * _UNITS[match[2].upper()])
         if "." in match[1]
@@ -38,15 +38,11 @@ def _size(value: object) -> object:
     )
 
 
-def _address(value: str) -> str:
-    return host_and_port(value)
-
-
 def _address_or_none(value: str) -> str:
     try:
         return host_and_port(value, port_min=0) if value else value
     except ValueError as error:
-        raise ValueError(f"{error}, or empty; port 0: any") from None
+        raise ValueError(f"{error}, or empty (port 0 picks a free port)") from None
 
 
 def _name(value: str) -> str:
@@ -57,20 +53,20 @@ def _name(value: str) -> str:
 
 def _endpoint(value: str) -> str:
     if redact_address(value) != value:
-        raise ValueError("must have no user name or password (put those into tracing.otlp_headers)")
+        raise ValueError("must not contain a user name or password (put those into tracing.otlp_headers)")
     if value and not re.fullmatch(r"https?://[^/\s]+(/\S*)?", value):
-        raise ValueError('must be empty, or a URL as "http://host:4317"')
+        raise ValueError('must be empty or a URL such as "http://host:4317"')
     return value
 
 
 def _headers(value: SecretStr) -> SecretStr:
     if value.get_secret_value() and not _HEADERS.fullmatch(value.get_secret_value()):
-        raise ValueError('must be empty, or pairs as "name=value,name=value", names in lower case')
+        raise ValueError('must be empty or have the form "name=value,name=value" with lowercase names')
     return value
 
 
 def headers(value: SecretStr) -> dict[str, str]:
-    """The pairs of a value that is valid."""
+    """Split a validated `Headers` value into header names and values."""
     pairs = (pair.partition("=") for pair in value.get_secret_value().split(",") if pair)
     return {name.strip(): text.strip() for name, _, text in pairs}
 
@@ -82,7 +78,7 @@ def _directory(value: object) -> object:
 
 
 Size = Annotated[int, BeforeValidator(_size)]
-Address = Annotated[str, AfterValidator(_address)]
+Address = Annotated[str, AfterValidator(host_and_port)]
 AddressOrNone = Annotated[str, AfterValidator(_address_or_none)]
 Endpoint = Annotated[str, AfterValidator(_endpoint)]
 Headers = Annotated[SecretStr, AfterValidator(_headers)]

@@ -1,8 +1,8 @@
-"""Every setting of a node, with its unit, its trade-off and, where there is one, its formula.
+"""All settings of a node, with their defaults, units and trade-offs, and the constraints between them.
 
-Owns the names, the defaults, and what must hold between settings. Never reads a clock or the environment by itself:
-`Config.load` is given both file and environment, and a `Config` built directly depends on nothing else, so that the
-simulator may build thousands (`Config.randomized`). Invariants: a `Config` that exists is valid as a whole, and frozen.
+A `Config` is immutable and always valid as a whole. It does not read the clock or the environment:
+`Config.load` receives the file and the environment as arguments, so the simulator can build thousands of
+independent configurations.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import random
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -25,7 +25,7 @@ from pydantic import (
     model_validator,
 )
 
-from kvcommon.addresses import host_and_port
+from kvcommon.addresses import host_and_port, is_loopback
 from kvnode.config.fields import (
     GIB,
     KIB,
@@ -39,17 +39,25 @@ from kvnode.config.fields import (
     Name,
     Size,
 )
-from kvnode.config.sources import ConfigError, ConfigSources, ConflictingSettings, Tree, explain, read_layers
-from kvnode.config.validation import contradictions
+from kvnode.config.sources import (
+    ConfigError,
+    ConfigSources,
+    ConflictingSettings,
+    Tree,
+    read_sources,
+    to_config_error,
+)
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
+from kvnode.storage.capacity import SIZE_BYTES_MIN, directory_bytes_min
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]
 
-# pydantic would look for plugins in the metadata of all that is installed, at every start.
+# Otherwise pydantic scans the metadata of every installed package for plugins at each start.
 os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 
 TRANSPORT_DEFAULT: Literal["kvwire", "grpcio"] = "kvwire"
+WILDCARD_HOSTS = ("0.0.0.0", "[::]")
 
 PRESETS: Mapping[str, Tree] = {
     "local": {
@@ -59,256 +67,394 @@ PRESETS: Mapping[str, Tree] = {
         "log": {"format": "console"},
     },
 }
-"""Settings that go together. `local`: one node for trying things out, which replicates nothing."""
+"""Named groups of settings. `local` is a single node without replication, for experiments."""
 
 
 class Section(BaseModel):
-    """What all sections share: they are frozen, and an unknown field is an error."""
+    """The base class of all configuration sections. A section is immutable and rejects unknown fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, hide_input_in_errors=True)
 
     @field_validator("*", mode="before")
     @classmethod
-    def _truth_is_no_number(cls, value: object, info: ValidationInfo) -> object:
+    def _reject_bool_for_other_types(cls, value: object, info: ValidationInfo) -> object:
         if (
             isinstance(value, bool)
             and info.field_name
             and cls.model_fields[info.field_name].annotation is not bool
         ):
-            raise ValueError("must be a number or text")
+            raise ValueError("must be a number or a string")
         return value
 
 
 class Node(Section):
-    """This node; the only section that differs between the nodes of a cluster."""
+    """Settings that identify this node. This is the only section that must differ between nodes."""
 
     name: Name
-    """The member's name, a key of `cluster.members`. A name keeps its data directory: a lost disk makes a new node."""
+    """The node's name, which is a key of `cluster.members`.
+
+    A member is tied to its data directory, so a node that has lost its disk must join as a new member.
+    """
     listen: Address = "127.0.0.1:7401"
-    """"host:port" to listen on, for clients and peers alike."""
+    """The "host:port" on which the node accepts both clients and peers."""
     advertise: str = Field(default="", validate_default=True)
-    """"host:port" where the others reach this node; empty: `listen`. It is this node's address in `cluster.members`."""
+    """The "host:port" at which other hosts reach this node.
+
+    Defaults to `listen`. It must equal this node's address in `cluster.members`.
+    """
     data_dir: Directory
-    """Directory of the log and the store, created when it is missing. One process at a time may hold it."""
+    """The directory for the WAL and the store.
+
+    It is created if missing, and only one process can use it at a time.
+    """
     transport: Literal["kvwire", "grpcio"] = TRANSPORT_DEFAULT
-    """What carries gRPC, for clients and to peers. "kvwire" is this project's own, on asyncio: several times the calls for the
-    same processor time. "grpcio" is the reference. Nodes and clients with different ones understand each other."""
+    """The gRPC implementation, for both clients and peers. "kvwire" is this project's asyncio implementation
+    and serves several times more calls per CPU second. "grpcio" is the reference implementation.
+
+    The two interoperate.
+    """
 
     zone: str = Field(default="", max_length=63)
-    """Where this node stands: a rack, a data centre, or the host that it shares with others. The copies of a shard are kept in
-    different zones as long as there are enough. Empty: a place of its own."""
+    """The node's failure domain, such as a rack, a data centre or a shared host.
+
+    The replicas of a shard are placed in different zones if there are enough zones. If empty, the node is a
+    zone of its own.
+    """
 
     @field_validator("advertise", mode="after")
     @classmethod
-    def _advertise_follows_listen(cls, value: str, info: ValidationInfo) -> str:
+    def _default_advertise_to_listen(cls, value: str, info: ValidationInfo) -> str:
         return host_and_port(value) if value else str(info.data.get("listen", ""))
 
 
 class Cluster(Section):
-    """The cluster; the same on every node."""
+    """Settings that describe the cluster. They should be the same on every node."""
 
     id: Name
-    """The cluster's identity, minted at its creation: peers with another one are refused."""
+    """The cluster's unique id, chosen when it is created. A node rejects peers that have a different id."""
     shards: int = Field(default=8, ge=1, le=SHARDS_MAX)
-    """Number of shards, fixed at creation. Each has a leader of its own, so shards >= 2 * nodes spreads the writes evenly;
-    each costs a Raft group: memory, and 30 bytes in every heartbeat."""
+    """The number of shards.
+
+    It cannot be changed after the cluster is created. Each shard has its own leader, so shards >= 2 * nodes
+    spreads the writes evenly. Each shard is a Raft group, which costs memory and 30 bytes in every heartbeat.
+    """
     replication_factor: int = Field(default=3, ge=1, le=ACKS_MAX)
-    """Copies of each shard that the cluster is founded with, or as many as its nodes can give: more come with more nodes
-    (`kvctl node add`). 2f + 1 of them serve strong requests with f down; an even number adds cost, not safety."""
+    """The number of replicas of each shard in a new cluster.
+
+    With fewer nodes than this, the missing replicas are created as nodes join (`kvctl node add`). 2f + 1
+    replicas serve strong requests while f are down, so an even number adds cost but no fault tolerance.
+    """
     members: dict[Name, Address] = Field(default_factory=dict, max_length=NODES_MAX)
-    """Name and "host:port" of every node, this one included; empty: this node alone. They found the cluster together; once it
-    exists, this only says whom to ask about it (`kvctl node list` shows who is a member)."""
+    """The name and "host:port" of every node, including this one.
+
+    If empty, this node forms a cluster by itself. These nodes bootstrap the cluster. Afterwards the list only
+    provides seed addresses, and `kvctl node list` shows the actual members.
+    """
 
 
 class Security(Section):
-    """Who is let in (docs/security.md). Beyond loopback a node needs `credentials`, or `allow_insecure`."""
+    """TLS, authentication and auditing (see docs/security.md).
+
+    A node that listens on a non-loopback address needs either `credentials` or `allow_insecure`.
+    """
 
     credentials: str = ""
-    """Directory with ca.crt, tls.crt and tls.key, as `kvctl cert` writes it; read again when they change. Empty: no TLS."""
+    """The directory with ca.crt, tls.crt and tls.key, as written by `kvctl cert`.
+
+    The files are reloaded when they change. If empty, TLS is off.
+    """
     trust_domain: str = Field(default="", pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$")
-    """For an authority that signs for several clusters: the name, one lowercase DNS label, that certificates of this cluster
-    have as `URI:kvnode:domain:NAME`. Empty: a certificate counts if the cluster's own authority has issued it directly."""
+    """The name, one lowercase DNS label, that this cluster's certificates carry as `URI:kvnode:domain:NAME`.
+
+    Set it if one CA signs for several clusters. If empty, a certificate is accepted only if the cluster's own
+    CA issued it directly.
+    """
     trust_domain_required: bool = True
-    """False while a running cluster adopts `trust_domain`: certificates that name no domain then count as they did before."""
-    plain: Literal["refuse", "accept", "use"] = "refuse"
-    """What a node with `credentials` does about connections without TLS; whoever is let in so may do everything. A running
-    cluster goes from "use" (it calls its peers so) by "accept" to "refuse"."""
+    """Set this to false while a running cluster adopts `trust_domain`.
+
+    Certificates without a trust domain are then still accepted if the cluster's own CA issued them.
+    """
+    tls_mode: Literal["require", "prefer", "allow"] = "require"
+    """The policy for plaintext connections on a node that has `credentials`.
+
+    - "require": All connections use TLS.
+    - "prefer": The node connects to its peers with TLS, and accepts both TLS and plaintext.
+    - "allow": The node connects to its peers in plaintext, and accepts both TLS and plaintext.
+
+    A plaintext client has full access. To enable TLS on a running cluster, move all nodes to "allow", then to
+    "prefer", then to "require".
+    """
     allow_insecure: bool = False
-    """Take plain connections beyond loopback: whoever reaches the port may read, change and delete everything."""
+    """Accept plaintext connections on a non-loopback address.
+
+    Anyone who can reach the port can then read, change and delete all data.
+    """
     audit_writes: bool = False
-    """Have the keys of writes in the audit log, up to 200 lines a second. Writes then cost a task each."""
+    """Record the keys of writes in the audit log, up to 200 lines per second.
+
+    Each write then needs its own asyncio task, which is slower.
+    """
     waiting_per_user_max: int = Field(default=2_048, ge=1)
-    """Operations of one user that may wait on this node for a session, a lock or a turn. More are rejected with OVERLOADED.
-    Operations that the node is working on do not count, so this does not limit throughput."""
+    """The maximum number of one user's operations that may wait on this node for a session, a lock or a key
+    reservation.
+
+    Further operations are rejected with OVERLOADED. Operations that are being executed do not count, so this
+    does not limit throughput.
+    """
 
 
 class FailureDetection(Section):
-    """Who is alive. It chooses routes and starts elections early; no guarantee rests on its being right."""
+    """The failure detector, which guides routing and starts elections early. Safety does not depend on it."""
 
     heartbeat_interval_ms: Milliseconds = 200
-    """Between two heartbeats to each peer. Shorter finds failures sooner; cost: 2 * (nodes - 1) * 1000 / interval messages
-    a second and node. A strong read waits for a quorum round, which a heartbeat may carry."""
+    """The time between heartbeats to each peer.
+
+    A shorter interval detects failures sooner, and costs each node 2 * (nodes - 1) * 1000 / interval messages
+    per second. Heartbeats can also carry the quorum rounds of strong reads.
+    """
     phi_suspected: float = Field(default=5.0, gt=0, le=100)
-    """Suspicion at which others are asked to probe. phi = -log10 P(a heartbeat comes so late), so 5.0 errs once in 10^5
-    intervals if they are distributed as before (Hayashibara et al. 2004)."""
+    """The phi at which a peer becomes suspected and other nodes are asked to probe it. phi = -log10 P(a
+    heartbeat arrives this late), so 5.0 gives one false suspicion in 10^5 intervals if their distribution is
+    stable (Hayashibara et al. 2004).
+    """
     phi_failed: float = Field(default=8.0, gt=0, le=100)
-    """Suspicion at which a node may be declared FAILED, when no probe reaches it either."""
+    """The phi at which a peer is declared FAILED, provided that no indirect probe reaches it."""
     timeout_ms_min: Milliseconds = 600
-    """Floor: a shorter silence is never suspicious, however regular the heartbeats were. It must outlast the pauses of a busy
-    process (garbage collection, scheduling), and three heartbeats."""
+    """A peer that has been silent for less than this is never suspected, however regular its heartbeats were.
+
+    It must be at least three heartbeat intervals, and should exceed the garbage collection and scheduling
+    pauses of a busy process.
+    """
     timeout_ms_max: Milliseconds = 3000
-    """Ceiling: a longer silence is a failure, however irregular the heartbeats were. Bounds the time to detect."""
+    """A peer that has been silent for longer than this has failed, however irregular its heartbeats were.
+
+    This bounds the detection time.
+    """
     probe_timeout_ms: Milliseconds = 300
-    """How long an indirect probe may take (SWIM, Das et al. 2002, section 3.1); it delays the verdict by at most this."""
+    """The timeout of an indirect probe (SWIM, Das et al. 2002, section 3.1).
+
+    Probing delays the detection of a failure by at most this time.
+    """
     indirect_probes: int = Field(default=2, ge=0, le=NODES_MAX)
-    """How many others are asked to probe. 0: the own view decides alone, which one broken link misleads."""
+    """The number of nodes that are asked to probe a suspected peer.
+
+    With 0, a single broken link can make a healthy peer appear to have failed.
+    """
 
 
 class Gossip(Section):
-    """How fast what members know of each other spreads: about log(nodes) / log(fanout + 1) intervals to everyone."""
+    """Gossip of node states. An update reaches all nodes in about log(nodes) / log(fanout + 1) intervals."""
 
     interval_ms: Milliseconds = 1000
-    """Between two rounds. Cost: fanout * 1000 / interval messages a second and node."""
+    """The time between gossip rounds. Each node sends fanout * 1000 / interval messages per second."""
     fanout: int = Field(default=2, ge=1, le=NODES_MAX)
-    """Peers in a round."""
+    """The number of peers that a node contacts in each round."""
 
 
 class Election(Section):
-    """When a shard's followers elect a new leader (Ongaro 2014, section 3.4)."""
+    """Raft leader election (Ongaro 2014, section 3.4)."""
 
     timeout_ms_min: Milliseconds = 800
-    """A follower that heard no leader for a random time from this to `timeout_ms_max` campaigns. Shorter means a shorter
-    outage after a crash; too short means needless elections under load. At least three heartbeats."""
+    """The lower bound of the random election timeout, after which a follower without a leader campaigns.
+
+    A shorter timeout shortens the outage after a crash, but can cause needless elections under load. It must
+    be at least three heartbeat intervals.
+    """
     timeout_ms_max: Milliseconds = 1600
-    """The upper end. The wider the range, the rarer are split votes: two of n followers collide with a probability of about
-    n * round trip / (max - min)."""
+    """The upper bound of the random election timeout.
+
+    A wider range makes split votes rarer: two of n followers collide with a probability of about n * round
+    trip / (max - min).
+    """
     rebalance_after_ms: Milliseconds = 5000
-    """How long a shard's preferred leader must be healthy and caught up before leadership is transferred back to it."""
+    """The time for which a shard's preferred leader must be healthy and caught up to get leadership back."""
     leader_lease: bool = False
-    """Serve strong reads from a lease, without a quorum round. Saves a round trip for each batch of reads; correct only while
-    no clock runs wrong by more than `clock_drift_max`."""
-    clock_drift_max: float = Field(default=0.01, ge=0, lt=0.5)
-    """How much faster or slower than true time a clock may run, as a fraction. A lease lasts
-    timeout_ms_min * (1 - drift) / (1 + drift) from when its round was sent."""
+    """Serve strong reads under a leader lease, which saves a quorum round trip for each batch of reads.
+
+    This is correct only while every clock stays within `clock.drift_max`. A lease lasts
+    timeout_ms_min * (1 - drift) / (1 + drift) from the time its quorum round was sent.
+    """
 
 
 class Replication(Section):
-    """How leaders bring followers up to date."""
+    """Raft log replication."""
 
     entries_retained: int = Field(default=4096, ge=1, le=10_000_000)
-    """Log entries a shard keeps in memory after a flush, for slow followers; one that is further behind gets a snapshot.
-    Costs entries * their size for each shard; covers entries / (writes a second) seconds of absence."""
+    """The number of log entries that each shard keeps in memory after a flush, for lagging followers.
+
+    A follower that lags further receives a snapshot. This costs entries * entry size per shard, and covers an
+    absence of entries / (writes per second) seconds.
+    """
 
 
 class Eventual(Section):
-    """How eventual writes spread after their acknowledgement."""
+    """Replication of eventual writes after they have been acknowledged."""
 
     replicate_interval_ms: int = Field(default=5, ge=0, le=60_000)
-    """How long writes are gathered before they are sent to the shard's leader, and before it gives them their places in its
-    log. Longer makes bigger batches, and a longer time in which only one disk holds a write; 0 sends at once."""
+    """The time eventual writes are batched before they are sent to the shard's leader, and again before the
+    leader appends them to its log.
+
+    A longer interval makes larger batches, but a write stays on a single disk for longer. 0 sends at once.
+    """
     handoff_after_ms: Milliseconds = 500
-    """After this long without a place in the log a write is handed on by whoever holds it, in its origin's stead. Its origin
-    sends it to all replicas after a tenth of that, if the leader does not say that it has it."""
+    """If an eventual write has not reached the shard's log after this time, any replica that has it hands it
+    off on behalf of its origin.
+
+    After a tenth of this time without confirmation from the leader, the origin sends the write to all
+    replicas.
+    """
 
 
 class Transactions(Section):
-    """Transactions over several shards."""
+    """Transactions that span several shards."""
 
     push_after_ms: Milliseconds = 1000
-    """How long a shard waits for the decision of a transaction that it has voted for, before it has the anchor decide, which
-    aborts whatever is undecided. It bounds for how long a dead coordinator's locks are in the way; a transaction that needs
-    longer than this, to wait for its locks and to vote, is aborted and tried again."""
+    """The time a shard that has prepared a transaction waits for the decision before it pushes the anchor
+    shard, which aborts the transaction if it is undecided.
+
+    This bounds how long a dead coordinator's locks block others. A transaction that needs longer to acquire
+    its locks and vote is aborted and retried.
+    """
 
 
 class Watch(Section):
-    """What watches go on from."""
+    """The buffer of recent events, from which watches resume."""
 
     history_size_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=64 * GIB)
-    """Memory for the latest changes of all shards, about 1 KB each beside their values; twice that while snapshots are read.
-    A watch that is further behind gets the rows again."""
+    """The memory for the recent events of all shards.
+
+    Each event takes about 1 KB plus its value. Usage can double while snapshots are read. A watch that lags
+    beyond the buffer receives the current rows again.
+    """
 
 
 class Storage(Section):
-    """The log and the store on disk. Sizes are bytes, or text as "64MiB"."""
+    """The WAL and the store on disk. A size is a number of bytes or a string such as "64MiB"."""
 
     segment_size_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=4 * GIB)
-    """A segment file of the log. Space is given back a segment at a time; smaller ones mean more files and more syncs of the
-    directory."""
+    """The size of a WAL segment file.
+
+    Space is reclaimed one segment at a time. Smaller segments mean more files and more directory syncs.
+    """
     memtable_size_bytes: Size = Field(default=16 * MIB, ge=64 * KIB, le=4 * GIB)
-    """Writes of all shards gathered in memory before a flush. Larger means fewer flushes (bytes written to disk go down with
-    overwrites), more memory (up to twice this while one flushes), and a longer replay after a crash."""
+    """The size at which the memtable of all shards is flushed to the store.
+
+    A larger memtable flushes less often and writes fewer bytes if keys are overwritten. It also needs more
+    memory, up to twice this size during a flush, and a longer replay after a crash.
+    """
     flush_interval_s: float = Field(default=30.0, gt=0, le=86_400)
-    """A flush happens at least so often, in seconds, when there is anything to flush."""
+    """The maximum time between flushes, if there is anything to flush."""
     ballast_size_bytes: Size = Field(default=16 * MIB, ge=0, le=16 * GIB)
-    """Space held back on disk, so that a full one can still take the writes that free it. 0: none."""
+    """The size of the ballast file.
+
+    It reserves disk space, so that a full disk can still accept the writes that free space. 0 disables it.
+    """
     quota_bytes: Size = Field(default=0, ge=0)
-    """Space for the data directory. Writes that add data are rejected early enough for deletes to fit. 0: the whole disk."""
+    """The maximum size of the data directory.
+
+    Writes that add data are rejected early enough to leave room for deletes. 0 allows the whole disk.
+    """
     scrub_bytes_per_s: Size = Field(default=MIB, ge=0, le=GIB)
-    """How fast stored rows are read to find damage before a request does; a pass begins at most every ten minutes. 0: never."""
+    """The rate at which the scrubber reads stored rows to find corruption before a request does.
+
+    A pass starts at most every ten minutes. 0 disables scrubbing.
+    """
     store_size_bytes_max: Size = Field(default=64 * GIB, ge=MIB)
-    """LMDB's map, which is reserved address space and no memory: the store cannot outgrow it."""
+    """The maximum size of the store. This is LMDB's map size, which reserves address space but no memory."""
 
 
 class Clock(Section):
-    """The hybrid logical clock (Kulkarni et al. 2014)."""
+    """Bounds on the error of the nodes' clocks."""
 
     skew_ms_max: Milliseconds = 500
-    """A peer's clock further ahead than this is refused and never advances ours. It bounds by how much last-writer-wins may
-    mistake the order of eventual writes; clocks kept by NTP stay within 50 ms."""
+    """The maximum amount by which a peer's hybrid logical clock (Kulkarni et al. 2014) may be ahead.
+
+    Timestamps that are further ahead are rejected and never advance this node's clock. This bounds how far
+    last-writer-wins can misorder eventual writes. Clocks synchronised by NTP stay within 50 ms.
+    """
+    drift_max: float = Field(default=0.01, ge=0, lt=0.5)
+    """The maximum fraction by which a clock may run faster or slower than true time.
+
+    Client leases, locks and `election.leader_lease` are safe only within this bound.
+    """
 
 
 class Faults(Section):
     """Fault injection for game days and tests (`kvctl fault`)."""
 
     enabled: bool = False
-    """Serve `kvapi.v1.Fault`. Whoever reaches the node can then cut its links, fail its disk and turn its clock."""
+    """Serve `kvapi.v1.Fault`.
+
+    Its clients can then cut the node's network links, fail its disk and shift its clock.
+    """
 
 
 class Log(Section):
-    """What the process says on standard output. The replicated log is `storage`."""
+    """Logging to standard output. For the write-ahead log, see `storage`."""
 
     level: Literal["debug", "info", "warning", "error", "critical"] = "info"
-    """The least level that is written. "debug" writes several lines a request."""
+    """The lowest level that is logged. "debug" logs several lines per request."""
     format: Literal["json", "console"] = "json"
-    """"json": one object a line, for machines. "console": for people."""
+    """The log format: "json" writes one object per line, and "console" is human-readable."""
 
 
 class Tracing(Section):
-    """OpenTelemetry traces. A node keeps its latest spans in memory; a file and a collector get them where they are named.
+    """OpenTelemetry tracing.
 
-    Spans are made after their request has ended, for those that are sampled, and for all that were slow, failed or superseded.
+    A node keeps recent spans in memory, and can export them to a file or a collector.
+
+    Spans are built after a request has completed, if it was sampled, slow, failed or superseded.
     """
 
     sample_ratio: float = Field(default=0.01, ge=0, le=1)
-    """Share of requests traced among those whose caller did not decide. A traced request costs some 100 microseconds a node."""
+    """The fraction of requests that are traced if the client made no sampling decision.
+
+    A traced request costs about 100 microseconds on each node.
+    """
     head_sample_base_rate_max: int = Field(default=1_000, ge=1)
-    """Requests a second of which that share is taken: a busier node traces no more than that, unless the share is 1."""
+    """The maximum request rate, per second, to which `sample_ratio` applies.
+
+    A busier node samples no more requests than it would at this rate, unless the ratio is 1.
+    """
     slow_ms: float = Field(default=100, ge=0)
-    """A request that takes longer is kept, sampled or not; so is one slower than 99 % of its kind. 0: no such bound."""
+    """Requests that take longer than this are traced even if they were not sampled.
+
+    So are the slowest 1 % of each request type. 0 disables the fixed threshold.
+    """
     tail_samples_per_s_max: int = Field(default=20, ge=0, le=10_000)
-    """Requests kept a second without having been sampled: when everything is slow, that must not make it slower."""
+    """The maximum number of unsampled requests that are traced per second.
+
+    This keeps tracing from adding load to a node that is already slow.
+    """
     otlp_endpoint: Endpoint = ""
-    """Where spans go over OTLP/gRPC: "http://host:4317"; empty: nowhere."""
+    """The OTLP/gRPC collector that receives spans, such as "http://host:4317". If empty, there is none."""
     otlp_headers: Headers = SecretStr("")
-    """What the collector wants to see with each export, as "authorization=Bearer 123,tenant=orders". A secret: it is never
-    shown, and best comes as a credential (systemd's LoadCredential) instead of from the file."""
+    """Headers to send with each export, such as "authorization=Bearer 123,tenant=orders".
+
+    The value is a secret and is never printed. Prefer a systemd credential (LoadCredential) to the
+    configuration file.
+    """
     file: str = ""
-    """A file that gets spans as OTLP JSON, one object a line; empty: none."""
+    """The file to which spans are written as OTLP JSON, one object per line. If empty, there is none."""
     file_size_bytes_max: int = Field(default=64 * MIB, ge=64 * KIB)
-    """A larger file becomes FILE.1, the one before FILE.2, and so on."""
+    """The size at which the span file is rotated: FILE becomes FILE.1, FILE.1 becomes FILE.2, and so on."""
     file_count_max: int = Field(default=4, ge=0, le=100)
-    """How many of these stay, beside FILE."""
+    """The number of rotated span files to keep in addition to FILE."""
 
 
 class Metrics(Section):
-    """Metrics for Prometheus, over HTTP."""
+    """The HTTP endpoint for Prometheus metrics."""
 
     listen: AddressOrNone = ""
-    """Where `/metrics` is served: "host:port"; port 0: any. Empty: nowhere. Whoever reaches it may read it: keep it inside."""
+    """The "host:port" on which `/metrics` is served.
+
+    Port 0 picks a free port, and an empty value disables the endpoint. It has no authentication, so keep it
+    on a private network.
+    """
 
 
 class Config(Section):
-    """A node's whole configuration. Shared by value: frozen, and valid as a whole."""
+    """The complete configuration of a node. It is immutable and valid as a whole."""
 
     node: Node
     cluster: Cluster
@@ -328,23 +474,37 @@ class Config(Section):
     metrics: Metrics = Metrics()
 
     @model_validator(mode="after")
-    def _valid_as_a_whole(self) -> Self:
+    def _validate(self) -> Self:
         if not self.cluster.members:
-            alone = self.cluster.model_copy(update={"members": {self.node.name: self.node.advertise}})
-            object.__setattr__(self, "cluster", alone)
-        found = contradictions(self)
-        if found:
-            raise ConflictingSettings(found)
+            single_node = self.cluster.model_copy(update={"members": {self.node.name: self.node.advertise}})
+            object.__setattr__(self, "cluster", single_node)
+        conflicts = [
+            *_check_members(self),
+            *_check_security(self),
+            *_check_timings(self),
+            *_check_sizes(self),
+        ]
+        if conflicts:
+            raise ConflictingSettings(conflicts)
         return self
 
     @classmethod
     def load(
         cls, path: Path | str | None, flags: Mapping[str, str], environ: Mapping[str, str], preset: str = ""
     ) -> Config:
-        """The configuration from `preset` < TOML file < credentials < `KVNODE_SECTION__FIELD` in `environ` < `flags`.
+        """Load the configuration from all sources.
 
-        `flags` map "section.field" to text; credentials are files of that name in `environ`'s CREDENTIALS_DIRECTORY.
-        Raises ConfigError with one sentence for each mistake.
+        Later sources override earlier ones: preset, TOML file, systemd credentials, environment, flags.
+
+        Args:
+            path: The TOML file, or None.
+            flags: Values from the command line, by "section.field".
+            environ: The environment. It provides the `KVNODE_SECTION__FIELD` variables and
+                CREDENTIALS_DIRECTORY, in which a file named "section.field" holds that setting's value.
+            preset: A key of `PRESETS`, or empty.
+
+        Raises:
+            ConfigError: The configuration is invalid. The error has one message for each mistake.
         """
         return cls.load_with_origins(path, flags, environ, preset)[0]
 
@@ -352,44 +512,51 @@ class Config(Section):
     def load_with_origins(
         cls, path: Path | str | None, flags: Mapping[str, str], environ: Mapping[str, str], preset: str = ""
     ) -> tuple[Config, ConfigSources]:
-        """As `load`, and with it where each value came from."""
+        """Load the configuration like `load`, and also return the source of each value."""
         if preset and preset not in PRESETS:
-            raise ConfigError([f"unknown preset {preset!r}; there are: {', '.join(PRESETS)}"])
-        layers = read_layers(
+            raise ConfigError([f"unknown preset {preset!r}; valid presets: {', '.join(PRESETS)}"])
+        sources = read_sources(
             Config, (preset, PRESETS.get(preset, {})), Path(path) if path else None, flags, environ
         )
         try:
-            return Config.model_validate(layers.tree), layers
+            return Config.model_validate(sources.tree), sources
         except ValidationError as error:
-            raise explain(error, Config, layers) from None
+            raise to_config_error(error, Config, sources) from None
 
     @classmethod
     def randomized(cls, rng: random.Random, *, node: Node, cluster: Cluster) -> Config:
-        """A valid configuration with timings and sizes from sane ranges, so small that a short run turns every wheel."""
+        """Return a valid random configuration for the simulator.
+
+        Timings and sizes are small, so that even a short run has elections, flushes and snapshots.
+        """
         heartbeat_ms = rng.choice((30, 50, 50, 100))
-        timeout_ms_min = heartbeat_ms * rng.randint(3, 6)
-        timeout_ms_min = max(heartbeat_ms * rng.randint(4, 10), timeout_ms_min)
+        detection_timeout_ms = heartbeat_ms * rng.randint(3, 6)
+        election_timeout_ms = max(heartbeat_ms * rng.randint(4, 10), detection_timeout_ms)
         phi_suspected = rng.uniform(3.0, 6.0)
+        failure_detection = FailureDetection(
+            heartbeat_interval_ms=heartbeat_ms,
+            phi_suspected=phi_suspected,
+            phi_failed=phi_suspected + rng.uniform(1.0, 6.0),
+            timeout_ms_min=detection_timeout_ms,
+            timeout_ms_max=detection_timeout_ms * rng.randint(2, 8),
+            probe_timeout_ms=heartbeat_ms * rng.randint(1, 4),
+            indirect_probes=rng.randint(0, 3),
+        )
+        gossip = Gossip(interval_ms=heartbeat_ms * rng.randint(2, 20), fanout=rng.randint(1, 3))
+        election = Election(
+            timeout_ms_min=election_timeout_ms,
+            timeout_ms_max=int(election_timeout_ms * rng.uniform(1.5, 3.0)),
+            rebalance_after_ms=election_timeout_ms * rng.randint(1, 10),
+            leader_lease=rng.random() < 0.25,
+        )
+        # Recorded simulator seeds depend on the order of the random draws.
+        drift_max = rng.choice((0.001, 0.01, 0.05))
         return cls(
             node=node,
             cluster=cluster,
-            failure_detection=FailureDetection(
-                heartbeat_interval_ms=heartbeat_ms,
-                phi_suspected=phi_suspected,
-                phi_failed=phi_suspected + rng.uniform(1.0, 6.0),
-                timeout_ms_min=timeout_ms_min,
-                timeout_ms_max=timeout_ms_min * rng.randint(2, 8),
-                probe_timeout_ms=heartbeat_ms * rng.randint(1, 4),
-                indirect_probes=rng.randint(0, 3),
-            ),
-            gossip=Gossip(interval_ms=heartbeat_ms * rng.randint(2, 20), fanout=rng.randint(1, 3)),
-            election=Election(
-                timeout_ms_min=timeout_ms_min,
-                timeout_ms_max=int(timeout_ms_min * rng.uniform(1.5, 3.0)),
-                rebalance_after_ms=timeout_ms_min * rng.randint(1, 10),
-                leader_lease=rng.random() < 0.25,
-                clock_drift_max=rng.choice((0.001, 0.01, 0.05)),
-            ),
+            failure_detection=failure_detection,
+            gossip=gossip,
+            election=election,
             replication=Replication(entries_retained=rng.choice((1, 16, 256, 4096))),
             eventual=Eventual(
                 replicate_interval_ms=rng.choice((0, 1, 5, 50)),
@@ -403,29 +570,105 @@ class Config(Section):
                 ballast_size_bytes=rng.choice((0, 64 * KIB)),
                 store_size_bytes_max=64 * MIB,
             ),
-            clock=Clock(skew_ms_max=rng.choice((50, 500, 2000))),
+            clock=Clock(skew_ms_max=rng.choice((50, 500, 2000)), drift_max=drift_max),
         )
 
     def to_toml(self, origins: ConfigSources | None = None) -> str:
-        """The configuration as TOML that `load` reads back; with `origins` each value says where it came from."""
+        """Return the configuration as TOML that `load` accepts. With `origins`, comments name the sources."""
         lines: list[str] = []
         for section, values in self.model_dump(mode="json").items():
             tables = {name: value for name, value in values.items() if isinstance(value, dict)}
-            plain = {name: value for name, value in values.items() if name not in tables}
+            scalars = {name: value for name, value in values.items() if name not in tables}
             for table, items in (
-                (section, plain),
+                (section, scalars),
                 *((f"{section}.{name}", value) for name, value in tables.items()),
             ):
                 lines += ["", f"[{table}]"]
                 for name, value in items.items():
                     comment = f"  # {origins.origin(f'{table}.{name}')}" if origins else ""
-                    hidden = "# a secret: " if value == _HIDDEN else ""
+                    hidden = "# a secret: " if value == _MASKED_SECRET else ""
                     lines.append(f"{hidden}{_toml_key(name)} = {_toml_value(value)}{comment}")
         return "\n".join(lines[1:]) + "\n"
 
 
-_HIDDEN = str(SecretStr("secret"))
-"""What stands for every secret."""
+def _check_security(config: Config) -> Iterator[tuple[str, str]]:
+    security = config.security
+    listen = config.node.listen
+    insecure = (
+        "security.allow_insecure = true, which lets anyone who can reach the port read, change and delete "
+        "all data"
+    )
+    if not is_loopback(listen) and not security.allow_insecure:
+        if not security.credentials:
+            message = (
+                f"{listen} is reachable from other hosts, but TLS is off. Set security.credentials to a "
+                f"directory from `kvctl cert new`, or set {insecure}"
+            )
+            yield "node.listen", message
+        elif security.tls_mode != "require":
+            message = (
+                f"{security.tls_mode!r} accepts plaintext connections on {listen}. Use 'require', or set "
+                f"{insecure}"
+            )
+            yield "security.tls_mode", message
+    if security.credentials and security.tls_mode != "require" and config.node.transport == "grpcio":
+        message = (
+            'grpcio cannot accept both TLS and plaintext on one port; set node.transport = "kvwire" until '
+            "TLS is required"
+        )
+        yield "security.tls_mode", message
+
+
+def _check_members(config: Config) -> Iterator[tuple[str, str]]:
+    node = config.node
+    members = config.cluster.members
+    if node.advertise.rpartition(":")[0] in WILDCARD_HOSTS:
+        yield (
+            "node.advertise",
+            f"other hosts cannot reach {node.advertise}; set it to an address of this host",
+        )
+    if node.name not in members:
+        yield "cluster.members", f"must include this node, {node.name!r}, but lists only {', '.join(members)}"
+    elif members[node.name] != node.advertise:
+        message = f"is {node.advertise!r}, but cluster.members lists {node.name!r} at {members[node.name]!r}"
+        yield "node.advertise", message
+    owners: dict[str, str] = {}
+    for name, address in members.items():
+        if owners.setdefault(address, name) != name:
+            yield f"cluster.members.{name}", f"has the same address as {owners[address]!r}: {address}"
+
+
+def _check_timings(config: Config) -> Iterator[tuple[str, str]]:
+    detection = config.failure_detection
+    heartbeats_ms = 3 * detection.heartbeat_interval_ms
+    for name, section in (("failure_detection", detection), ("election", config.election)):
+        if section.timeout_ms_min < heartbeats_ms:
+            rule = f"at least three times failure_detection.heartbeat_interval_ms ({heartbeats_ms} ms)"
+            yield f"{name}.timeout_ms_min", f"is {section.timeout_ms_min}, but must be {rule}"
+        if section.timeout_ms_min >= section.timeout_ms_max:
+            rule = f"below timeout_ms_max ({section.timeout_ms_max})"
+            yield f"{name}.timeout_ms_min", f"is {section.timeout_ms_min}, but must be {rule}"
+    if detection.phi_suspected >= detection.phi_failed:
+        rule = f"below phi_failed ({detection.phi_failed})"
+        yield "failure_detection.phi_suspected", f"is {detection.phi_suspected}, but must be {rule}"
+
+
+def _check_sizes(config: Config) -> Iterator[tuple[str, str]]:
+    storage = config.storage
+    minimum = directory_bytes_min(storage)
+    if 0 < storage.quota_bytes < minimum:
+        rule = (
+            f"0 or at least {minimum} (ballast_size_bytes + 2 * segment_size_bytes + {SIZE_BYTES_MIN} for "
+            "the store)"
+        )
+        yield "storage.quota_bytes", f"is {storage.quota_bytes}, but must be {rule}"
+    if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:
+        rule = f"at least 2 * memtable_size_bytes ({2 * storage.memtable_size_bytes}) to hold two flushes"
+        yield "storage.store_size_bytes_max", f"is {storage.store_size_bytes_max}, but must be {rule}"
+
+
+_MASKED_SECRET = str(SecretStr("secret"))
+"""The text that pydantic prints in place of any secret."""
 
 
 def _toml_key(name: str) -> str:

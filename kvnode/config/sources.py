@@ -1,8 +1,8 @@
-"""Where settings come from: preset < TOML file < credentials < environment < flags, each value with its origin.
+"""Reads and merges the sources of settings, and reports errors with the source of the offending value.
 
-Owns the reading of the five layers and the wording of what is wrong with them. Never knows what a setting means: that is
-`kvnode.config.settings`. Invariants: a setting that no field takes is an error, never ignored; every error names the setting's
-path (`election.timeout_ms_min`) and the place that set it.
+Later sources override earlier ones: preset, TOML file, systemd credentials, environment, flags. An unknown
+setting is always an error. Every error names the setting's path, such as `election.timeout_ms_min`, and the
+source that set it. The settings themselves are defined in `kvnode.config.settings`.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from kvcommon.credentials import FILES
 ENVIRONMENT_PREFIX = "KVNODE_"
 ENVIRONMENT_DELIMITER = "__"
 CREDENTIALS_DIRECTORY = "CREDENTIALS_DIRECTORY"
-"""Variable with the directory where systemd puts a service's credentials (systemd.exec(5), LoadCredential)."""
+"""The variable that names the directory of a service's credentials (LoadCredential in systemd.exec(5))."""
 DEFAULT = "default"
-"""Origin of what nobody set."""
+"""The origin of a setting that no source has set."""
 
-_OF_KUBERNETES = re.compile(
+_KUBERNETES_VARIABLE = re.compile(
     r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
 )
-"""Behind the prefix: what Kubernetes sets in every container for services called kvnode, kvnode-log, ..."""
+"""Matches, after `KVNODE_`, the variables that Kubernetes injects for services named kvnode or kvnode-*."""
 
 Tree = dict[str, Any]
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used. `problems` are complete sentences for a person, one for each mistake."""
+    """The configuration is invalid. `problems` has one human-readable message for each mistake."""
 
     def __init__(self, problems: Sequence[str]) -> None:
         self.problems = tuple(map(redact_message, problems))
@@ -45,39 +45,49 @@ class ConfigError(Exception):
 
 
 class ConflictingSettings(ValueError):
-    """Settings that are fine alone and not together: pairs of a setting's path and what is wrong with it."""
+    """Settings that are valid individually conflict with each other.
 
-    def __init__(self, found: Sequence[tuple[str, str]]) -> None:
-        super().__init__("; ".join(f"{path}: {message}" for path, message in found))
-        self.found = tuple(found)
+    `conflicts` holds pairs of a setting's path and a message.
+    """
+
+    def __init__(self, conflicts: Sequence[tuple[str, str]]) -> None:
+        super().__init__("; ".join(f"{path}: {message}" for path, message in conflicts))
+        self.conflicts = tuple(conflicts)
 
 
 @dataclass(frozen=True)
 class ConfigSources:
-    """All layers merged, and for each setting's path the layer that had the last word."""
+    """The merged values of all sources, and for each setting's path the source that set it last."""
 
     tree: Tree
     origins: Mapping[str, str]
 
     def origin(self, path: str) -> str:
-        """The layer that set `path`, or something in that table; else "default"."""
+        """Return the source that set `path` or a value in that table, or "default" if none did."""
         within = (origin for setting, origin in self.origins.items() if setting.startswith(f"{path}."))
         return self.origins.get(path) or next(within, DEFAULT)
 
 
-def read_layers(
+def read_sources(
     model: type[BaseModel],
     preset: tuple[str, Tree],
     path: Path | None,
     flags: Mapping[str, str],
     environ: Mapping[str, str],
 ) -> ConfigSources:
-    """Read and merge all layers for `model`, whose fields are the sections.
+    """Read and merge all sources. The values are not validated yet.
 
-    `preset` is a name and its settings, ("", {}) for none. `flags` map a setting's path to its text. Raises ConfigError
-    where a layer cannot be read at all; whether the values fit is for the model to say.
+    Args:
+        model: The configuration class, whose fields are the sections.
+        preset: The preset's name and settings, or ("", {}).
+        path: The TOML file, or None.
+        flags: Values from the command line, by "section.field".
+        environ: The environment variables.
+
+    Raises:
+        ConfigError: A source cannot be read or parsed.
     """
-    # Sections with required fields are there, so that what is missing is reported field by field.
+    # Create the required sections, so that pydantic reports each missing field and not the whole section.
     tree: Tree = {section: {} for section, field in model.model_fields.items() if field.is_required()}
     origins: dict[str, str] = {}
     for setting, origin, value in (
@@ -92,25 +102,27 @@ def read_layers(
     return ConfigSources(tree, origins)
 
 
-def explain(error: ValidationError, model: type[BaseModel], layers: ConfigSources) -> ConfigError:
-    """Say in a person's words what pydantic found, with the path and the origin of each offending value."""
+def to_config_error(error: ValidationError, model: type[BaseModel], sources: ConfigSources) -> ConfigError:
+    """Convert pydantic's errors to readable messages that name the path and source of each invalid value."""
     problems: list[str] = []
     for detail in error.errors():
         cause = detail.get("ctx", {}).get("error")
         if isinstance(cause, ConflictingSettings):
             problems.extend(
-                f"{path}: {message} (from {layers.origin(path)})" for path, message in cause.found
+                f"{path}: {message} (from {sources.origin(path)})" for path, message in cause.conflicts
             )
         else:
-            problems.append(_problem(detail, model, layers))
+            problems.append(_problem(detail, model, sources))
     return ConfigError(problems)
 
 
-def _problem(detail: ErrorDetails, model: type[BaseModel], layers: ConfigSources) -> str:
+def _problem(detail: ErrorDetails, model: type[BaseModel], sources: ConfigSources) -> str:
     location = [str(part) for part in detail["loc"]]
     path = ".".join(location)
     if detail["type"] == "extra_forbidden":
-        return f"{path}: unknown {_kind(location)} (from {layers.origin(path)}){_suggestion(location, model)}"
+        return (
+            f"{path}: unknown {_kind(location)} (from {sources.origin(path)}){_suggestion(location, model)}"
+        )
     if detail["type"] == "missing":
         variable = ENVIRONMENT_PREFIX + path.replace(".", ENVIRONMENT_DELIMITER).upper()
         return f"{path}: required; set it in the file, as {variable}, or as --{path}"
@@ -118,7 +130,7 @@ def _problem(detail: ErrorDetails, model: type[BaseModel], layers: ConfigSources
     value = detail["input"]
     shown = repr(redact_address(value)) if isinstance(value, str) else redact_address(repr(value))
     given = "" if _is_secret(location, model) else f", not {shown}"
-    return f"{path}: {message[:1].lower()}{message[1:]}{given} (from {layers.origin(path)})"
+    return f"{path}: {message[:1].lower()}{message[1:]}{given} (from {sources.origin(path)})"
 
 
 def _is_secret(location: Sequence[str], model: type[BaseModel]) -> bool:
@@ -133,13 +145,13 @@ def _kind(location: Sequence[str]) -> str:
 def _suggestion(location: Sequence[str], model: type[BaseModel]) -> str:
     name = location[-1]
     siblings = list(_fields(model, location[:-1]))
-    homes = [section for section in model.model_fields if name in _fields(model, [section])]
-    if homes:
-        return f"; {name} belongs to [{homes[0]}]"
+    sections = [section for section in model.model_fields if name in _fields(model, [section])]
+    if sections:
+        return f"; {name} belongs to [{sections[0]}]"
     close = difflib.get_close_matches(name.lower().replace("-", "_"), siblings, n=1, cutoff=0.6)
     if close:
         return f"; did you mean {close[0]}?"
-    return f"; there are: {', '.join(siblings)}"
+    return f"; valid names: {', '.join(siblings)}"
 
 
 def _fields(model: type[BaseModel], location: Sequence[str]) -> Mapping[str, Any]:
@@ -176,7 +188,7 @@ def _file(path: Path | None) -> Iterator[_Leaf]:
     if path is None:
         return
     try:
-        tree = tomllib.loads(path.read_bytes().decode("utf-8-sig"))  # Windows' editors put a mark in front.
+        tree = tomllib.loads(path.read_bytes().decode("utf-8-sig"))  # Windows editors write a BOM.
     except OSError as error:
         raise ConfigError([f"{path}: cannot be read: {error.strerror}"]) from error
     except UnicodeDecodeError as error:
@@ -186,7 +198,7 @@ def _file(path: Path | None) -> Iterator[_Leaf]:
     for name, value in tree.items():
         if not isinstance(value, Mapping):
             raise ConfigError(
-                [f"{name}: stands outside of any section; put it below a [section] line (from {path})"]
+                [f"{name}: is outside of any section; put it below a [section] line (from {path})"]
             )
     for setting, value in _leaves(tree):
         yield setting, str(path), value
@@ -197,7 +209,7 @@ def _environment(model: type[BaseModel], environ: Mapping[str, str]) -> Iterator
     problems = []
     for name, value in environ.items():
         short = name.upper().removeprefix(ENVIRONMENT_PREFIX)
-        if short == name.upper() or _OF_KUBERNETES.fullmatch(short):
+        if short == name.upper() or _KUBERNETES_VARIABLE.fullmatch(short):
             continue
         ours[name] = value
         section, delimiter, _ = short.lower().partition(ENVIRONMENT_DELIMITER)
@@ -205,9 +217,10 @@ def _environment(model: type[BaseModel], environ: Mapping[str, str]) -> Iterator
             problems.append(
                 f"{section}: unknown section (from environment {name}){_suggestion([section], model)}"
             )
-        elif not delimiter and (meant := _meant(model, short)):
+        elif not delimiter and (meant := _intended_variable(model, short)):
             problems.append(
-                f"{name}: sets nothing; two underscores stand between section and field: did you mean {meant}?"
+                f"{name}: unknown variable; section and field are separated by two underscores: did you "
+                f"mean {meant}?"
             )
         elif section in model.model_fields and not delimiter and not value.lstrip().startswith("{"):
             problems.append(
@@ -217,18 +230,20 @@ def _environment(model: type[BaseModel], environ: Mapping[str, str]) -> Iterator
         raise ConfigError(problems)
     if not ours:
         return
-    from kvnode.config.environment import read_environment  # its library takes 60 ms: only who uses it pays
+    from kvnode.config.environment import read_environment  # Imported lazily because it takes 60 ms.
 
     try:
         tree = read_environment(model, ours, ENVIRONMENT_PREFIX, ENVIRONMENT_DELIMITER)
     except ValueError as error:
-        raise ConfigError([f"environment: {error}; a whole table must be JSON"]) from error
+        raise ConfigError(
+            [f"environment: {error}; a variable that sets a whole table must be JSON"]
+        ) from error
     for setting, value in _leaves(tree):
         yield setting, f"environment {ENVIRONMENT_PREFIX}{ENVIRONMENT_DELIMITER.join(setting).upper()}", value
 
 
-def _meant(model: type[BaseModel], short: str) -> str:
-    """The variable that was meant by one with too few underscores; empty for what is not a setting, but somebody else's."""
+def _intended_variable(model: type[BaseModel], short: str) -> str:
+    """Return the variable that `short` resembles except for a missing underscore, or "" if there is none."""
     known = {
         f"{section}_{field}".upper(): (section, field)
         for section in model.model_fields
@@ -239,7 +254,7 @@ def _meant(model: type[BaseModel], short: str) -> str:
 
 
 def _credentials(directory: str) -> Iterator[_Leaf]:
-    """A file named as a setting, "section.field", holds its value; files with other names are somebody else's."""
+    """Yield the settings in files named "section.field". Other files in the directory are ignored."""
     texts: dict[str, str] = {}
     try:
         for file in sorted(Path(directory).iterdir()) if directory else ():
@@ -248,9 +263,8 @@ def _credentials(directory: str) -> Iterator[_Leaf]:
     except OSError as error:
         raise ConfigError([f"{error.filename}: the credential cannot be read: {error.strerror}"]) from error
     except UnicodeDecodeError as error:
-        raise ConfigError(
-            [f"{file}: the credential is not UTF-8 text: {error.reason}"]
-        ) from None  # (and is not shown)
+        # The cause is dropped because it contains the secret.
+        raise ConfigError([f"{file}: the credential is not UTF-8 text: {error.reason}"]) from None
     yield from _texts(texts, "credential ")
 
 
@@ -259,7 +273,7 @@ def _flags(flags: Mapping[str, str]) -> Iterator[_Leaf]:
 
 
 def _texts(texts: Mapping[str, str], origin: str) -> Iterator[_Leaf]:
-    """Settings by path, each value as text."""
+    """Yield the settings in a mapping from "section.field" to text."""
     tree: Tree = {}
     for path, value in texts.items():
         _put(tree, tuple(path.split(".")), value, f"{origin}{path}")

@@ -1,5 +1,5 @@
-"""`kvnode doctor`: looks at everything that a node depends on, before its first start, while it runs, and when it does not.
+"""The `kvnode doctor` command, which checks everything that a node depends on, whether or not it is running.
 
-Each check is a small function that looks at one thing and answers findings. Checks never change what they look at, never
-disturb a node that runs, and never raise for what they find.
+Each check is a small function that returns findings. Checks change nothing, do not disturb a running node,
+and report problems as findings instead of raising.
 """

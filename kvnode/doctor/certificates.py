@@ -1,4 +1,4 @@
-"""The node's certificates: whether they fit, who can read them, and how long they last."""
+"""Checks the node's TLS certificates: validity, expiry, trusted CAs, key types and file permissions."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_ce
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.target import Target, as_user
-from kvnode.security.tls import Tls, peer_credentials
+from kvnode.security.tls import CERTIFICATE_LABELS, Tls, peer_credentials
 
 NAME = "certificates"
 
 
 def credentials_of(config: Config) -> Credentials:
-    """With which the node calls its peers, as far as they can be read."""
+    """Return the credentials with which the node calls its peers, or plaintext if they cannot be read."""
     security = config.security
     try:
         credentials = (
             Credentials.read(security.credentials)
-            if security.credentials and security.plain != "use"
+            if security.credentials and security.tls_mode != "allow"
             else PLAIN
         )
         credentials.check_transport(config.node.transport)
@@ -32,10 +32,10 @@ def credentials_of(config: Config) -> Credentials:
     return peer_credentials(credentials, security) if credentials.authorities else PLAIN
 
 
-def check_certificates(subject: Target) -> list[Finding]:
-    """Nothing where it has none. Forks where the service's user is somebody else: no threads yet."""
-    config = subject.config
-    directory = subject.config.security.credentials
+def check_certificates(target: Target) -> list[Finding]:
+    """Check the certificates, if TLS is configured. This may fork, so call it before starting threads."""
+    config = target.config
+    directory = target.config.security.credentials
     if not directory:
         return []
     try:
@@ -46,16 +46,18 @@ def check_certificates(subject: Target) -> list[Finding]:
             problem(
                 NAME,
                 found,
-                f"For {advice}" if advice else "Copy the node's directory of kvctl cert there, whole",
+                f"For {advice}"
+                if advice
+                else "Copy the node's whole directory from `kvctl cert` to that path",
             )
         ]
     findings = []
     now = time.time()
-    for whose, expiry in tls.expiries(now).items():
-        found = f"that of the {whose} {expiry.describe(now)}"
+    for kind, expiry in tls.expiries(now).items():
+        found = f"{CERTIFICATE_LABELS[kind]} {expiry.describe(now)}"
         urgency = expiry.urgency(now)
-        judge = problem if urgency is Urgency.CRITICAL else warning
-        findings.append(judge(NAME, found, f"Run: {tls.cure(whose)}") if urgency else ok(NAME, found))
+        report = problem if urgency is Urgency.CRITICAL else warning
+        findings.append(report(NAME, found, f"Run: {tls.cure(kind)}") if urgency else ok(NAME, found))
     findings += _check_trust(tls, config.security)
     findings += _check_key_types(tls.credentials)
     files = [
@@ -63,58 +65,72 @@ def check_certificates(subject: Target) -> list[Finding]:
         for name in (AUTHORITIES, CERTIFICATE, KEY)
         if os.path.exists(path := os.path.join(directory, name))
     ]
-    cure = f"As root: chgrp -R {subject.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
+    advice = f"As root: chgrp -R {target.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
     if (
-        as_user(subject.uid, lambda: "yes" if all(os.access(file, os.R_OK) for file in files) else "no")
+        as_user(target.uid, lambda: "yes" if all(os.access(file, os.R_OK) for file in files) else "no")
         == "no"
     ):
         findings.append(
-            problem(NAME, f"{directory} cannot be read by {subject.user}, whom the node runs as", cure)
+            problem(
+                NAME, f"{directory} cannot be read by {target.user}, the user that the node runs as", advice
+            )
         )
     elif os.stat(files[-1]).st_mode & 0o004:
-        findings.append(warning(NAME, f"the mode of {files[-1]} lets everybody read it", cure))
-    if config.security.plain != "refuse":
-        found = f"security.plain is {config.security.plain!r}: whoever calls without TLS may do everything"
-        findings.append(warning(NAME, found, "Go on to 'refuse', as docs/security.md says"))
+        findings.append(warning(NAME, f"{files[-1]} is readable by all users", advice))
+    if config.security.tls_mode != "require":
+        found = f"security.tls_mode is {config.security.tls_mode!r}: clients without TLS have full access"
+        findings.append(warning(NAME, found, "Complete the migration to 'require' (see docs/security.md)"))
     return findings
 
 
 def _check_trust(tls: Tls, security: Security) -> list[Finding]:
-    """Warn if ca.crt or the settings let in more than this cluster's own certificates."""
+    """Warn if ca.crt or the settings accept more than this cluster's own certificates."""
     findings = []
     issuer = tls.issuers[0]
-    if above := [one for one in tls.authorities if one not in tls.issuers]:
-        found = f"{AUTHORITIES} contains {above[0].subject!r}, which may also vouch for other clusters: "
+    if above := [ca for ca in tls.authorities if ca not in tls.issuers]:
+        found = f"{AUTHORITIES} contains {above[0].subject!r}, which may also sign for other clusters: "
         if security.trust_domain:
-            found += f"every authority below it can issue certificates for the trust domain {security.trust_domain}"
+            found += f"every CA below it can issue certificates for the trust domain {security.trust_domain}"
         else:
-            found += "this node refuses their certificates, but a client that trusts only it cannot tell their nodes from ours"
+            found += (
+                "this node rejects their certificates, but a client that trusts only that CA cannot tell "
+                "their nodes from this cluster's"
+            )
         findings.append(
             warning(
-                NAME, found, f"Give nodes and clients a {AUTHORITIES} with {issuer.subject!r} in its place"
+                NAME,
+                found,
+                f"Replace it with {issuer.subject!r} in the {AUTHORITIES} of all nodes and clients",
             )
         )
-    siblings = [
-        one for one in tls.issuers[1:] if not one.is_issued_by(one) and not tls.path[0].is_issued_by(one)
-    ]
-    if siblings := [one for one in siblings if one.expires > time.time()]:
-        found = f"{AUTHORITIES} contains another intermediate authority, {siblings[0].subject!r}, whose certificates count here"
+    siblings = [ca for ca in tls.issuers[1:] if not ca.is_issued_by(ca) and not tls.path[0].is_issued_by(ca)]
+    if siblings := [ca for ca in siblings if ca.expires > time.time()]:
+        found = (
+            f"{AUTHORITIES} contains another intermediate CA, {siblings[0].subject!r}, whose certificates "
+            "this node accepts"
+        )
         findings.append(
             warning(NAME, found, "Remove it, unless it issues certificates for this cluster only")
         )
-    roots = [one for one in tls.issuers[1:] if one.is_issued_by(one)]
+    roots = [ca for ca in tls.issuers[1:] if ca.is_issued_by(ca)]
     if roots and not above and not issuer.is_issued_by(issuer):
-        found = f"{AUTHORITIES} contains the root {roots[0].subject!r} beside an intermediate, and its certificates count here"
-        findings.append(
-            warning(NAME, found, "Remove it, unless the cluster is changing from or to that authority")
+        found = (
+            f"{AUTHORITIES} contains the root CA {roots[0].subject!r} in addition to an intermediate CA, "
+            "and this node accepts its certificates"
         )
+        findings.append(warning(NAME, found, "Remove it, unless the cluster is migrating from or to that CA"))
     if security.trust_domain and not security.trust_domain_required:
-        found = "security.trust_domain_required is false: certificates that name no trust domain still count"
+        found = (
+            "security.trust_domain_required is false: certificates without a trust domain are still accepted"
+        )
         findings.append(
             warning(NAME, found, f"Remove that setting when all certificates name {security.trust_domain}")
         )
     elif not security.trust_domain and (named := tls.path[0].trust_domains):
-        found = f"{CERTIFICATE} names the trust domain {named[0]}, but certificates that name none also count"
+        found = (
+            f"{CERTIFICATE} names the trust domain {named[0]}, but certificates without a trust domain are "
+            "also accepted"
+        )
         findings.append(warning(NAME, found, f'Set security.trust_domain = "{named[0]}"'))
     return findings
 
@@ -126,8 +142,8 @@ def _check_key_types(own: Credentials) -> list[Finding]:
     elif unsupported := set(issuer_key_types(own.certificate, own.authorities)) - set(
         GRPCIO_ISSUER_KEY_TYPES
     ):
-        found = f"the authority of {CERTIFICATE} has a key of type {min(unsupported)}"
+        found = f"the CA of {CERTIFICATE} has a key of type {min(unsupported)}"
     else:
         return []
     found += ": clients and nodes that use grpcio cannot connect to this node"
-    return [warning(NAME, found, "If there are any, replace that key by one of type ECDSA P-256")]
+    return [warning(NAME, found, "If you use grpcio, replace that key with an ECDSA P-256 key")]

@@ -1,7 +1,8 @@
-"""`kvnode doctor`: which checks run, in which order, and what the command answers.
+"""Runs the checks of `kvnode doctor` in order, and prints the report.
 
-Owns the order: first what is on this host, while there is only one thread, since some checks fork to become the service's user;
-then what waits, all at once and bounded; last the log, which a node that answered at its port has open.
+Local checks run first, while the process has a single thread, because some of them fork to act as the service
+user. The network probes and the disk measurement then run concurrently, with timeouts. The WAL is checked
+last, and only if the probes found that the node is not running.
 """
 
 from __future__ import annotations
@@ -35,92 +36,103 @@ INTERRUPTED = 130
 
 
 def examine(load: Callable[[], Config], config_path: str, uid: int | None, output: str) -> int:
-    """Run all checks, print what they found, and answer the exit code: 1 if there are problems, 0 otherwise.
+    """Run all checks and print the report.
 
-    `load` reads the configuration; `uid` is the user whom the node runs as, where the caller knows it; `output`: "table" or
-    "json".
+    Args:
+        load: Loads the configuration.
+        config_path: The configuration file, or empty.
+        uid: The user that the node runs as, or None to detect it.
+        output: "table" or "json".
+
+    Returns:
+        The exit code: 1 if a check found a problem, 130 if interrupted, and otherwise 0.
     """
     try:
         config = load()
     except ConfigError as error:
-        findings = [*check_invalid(error), skipped("all else", "needs a configuration that can be used")]
-        return _answer(findings, output, {"config": config_path}, config_path or "the configuration")
-    subject = look(config, config_path, uid)
+        findings = [*check_invalid(error), skipped("other checks", "they need a valid configuration")]
+        return _print_report(findings, output, {"config": config_path}, config_path or "the configuration")
+    target = look(config, config_path, uid)
     try:
-        findings = check(subject)
+        findings = check(target)
     except KeyboardInterrupt:
         return INTERRUPTED
     about = {
         "node": config.node.name,
         "cluster": config.cluster.id,
         "config": config_path,
-        "user": subject.user,
+        "user": target.user,
     }
-    return _answer(findings, output, about, config.node.name)
+    return _print_report(findings, output, about, config.node.name)
 
 
-def check(subject: Target) -> list[Finding]:
-    """Everything there is to look at, in the order in which it is read best."""
-    config = subject.config
-    here = [
-        *check_settings(config, subject.config_path),
-        *attempt("configuration", check_readable, subject),
-        *attempt("certificates", check_certificates, subject),
-        *attempt("data directory", check_directory, subject),
-        *attempt("disk space", check_space, subject),
-        *attempt("file system", check_file_system, subject),
+def check(target: Target) -> list[Finding]:
+    """Run all checks and return their findings in the order of the report."""
+    config = target.config
+    local = [
+        *check_settings(config, target.config_path),
+        *attempt("configuration", check_readable, target),
+        *attempt("certificates", check_certificates, target),
+        *attempt("data directory", check_directory, target),
+        *attempt("disk space", check_space, target),
+        *attempt("file system", check_file_system, target),
     ]
-    own, answers, others, sync_time = asyncio.run(_wait(subject))
-    is_running = bool(subject.pid) or is_member(config, config.node.name, own)
+    own, answers, others, sync_time = asyncio.run(_probe_all(target))
+    is_running = bool(target.pid) or is_member(config, config.node.name, own)
     cluster = cluster_of(config, answers)
     return [
-        *here,
-        *attempt("data format", check_contents, subject, is_running, cluster),
-        *check_running(subject, own, cluster),
+        *local,
+        *attempt("data format", check_contents, target, is_running, cluster),
+        *check_running(target, own, cluster),
         *judge_reachability(config, {config.node.name: own, **answers}),
         *sync_time,
         *others,
         *check_kernel_clock(config.clock.skew_ms_max),
-        *attempt("open files", check_files, subject),
-        *attempt("memory", check_memory, subject),
+        *attempt("open files", check_files, target),
+        *attempt("memory", check_memory, target),
         *attempt("software", check_software, config.node.transport),
     ]
 
 
-async def _wait(
-    subject: Target,
+async def _probe_all(
+    target: Target,
 ) -> tuple[ProbeResult | ProbeFailure, dict[str, ProbeResult | ProbeFailure], list[Finding], list[Finding]]:
-    """What is said at the node's own port, and by the others; what to think of it; how fast the disk is. All at once."""
-    config = subject.config
+    """Probe all nodes and measure the disk concurrently.
+
+    Returns:
+        The probe of this node, the probes of its peers by name, the findings about ports and peers, and the
+        findings about fsync latency.
+    """
+    config = target.config
     asked = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
-    with _progress(f"asking {len(asked) - 1} peers, timing the disk …"):
-        timed = asyncio.create_task(check_sync_time_bounded(subject))
-        shown = credentials_of(config)
+    with _progress(f"probing {len(asked) - 1} peers and measuring fsync latency …"):
+        fsync_check = asyncio.create_task(check_sync_time_bounded(target))
+        credentials = credentials_of(config)
         answers = await asyncio.gather(
-            *(ask(address, config.node.transport, credentials=shown) for address in asked.values())
+            *(ask(address, config.node.transport, credentials=credentials) for address in asked.values())
         )
         named = dict(zip(asked, answers, strict=True))
         own = named.pop(config.node.name)
-        others = [*await check_ports(subject, own), *judge_peers(config, named)]
-        return own, named, others, await timed
+        others = [*await check_ports(target, own), *judge_peers(config, named)]
+        return own, named, others, await fsync_check
 
 
 @contextmanager
-def _progress(words: str) -> Iterator[None]:
-    """Says on a terminal what is being waited for."""
+def _progress(message: str) -> Iterator[None]:
+    """Show a progress message while the block runs, if standard error is a terminal."""
     if not sys.stderr.isatty():
         yield
         return
-    print(words, end="", flush=True, file=sys.stderr)
+    print(message, end="", flush=True, file=sys.stderr)
     try:
         yield
     finally:
         print("\r\x1b[K", end="", flush=True, file=sys.stderr)
 
 
-def _answer(findings: list[Finding], output: str, about: dict[str, str], subject: str) -> int:
+def _print_report(findings: list[Finding], output: str, about: dict[str, str], title: str) -> int:
     if output == "json":
         print(report.as_json(findings, **about))
     else:
-        report.show(findings, subject, sys.stdout)
-    return PROBLEMS if any(finding.level is Severity.PROBLEM for finding in findings) else HEALTHY
+        report.show(findings, title, sys.stdout)
+    return PROBLEMS if any(finding.severity is Severity.PROBLEM for finding in findings) else HEALTHY

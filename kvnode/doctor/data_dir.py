@@ -1,7 +1,7 @@
-"""What is in the data directory: its format, whose it is, and whether it would start. Read, never written.
+"""Checks the contents of the data directory: format version, node identity, WAL and store.
 
-Owns a disk that only reads, under which the log's own recovery runs: what it says is what a start would say. Never reads the
-log or the store of a node that runs: they change meanwhile, and that node has read them itself.
+The checks run the node's own WAL recovery on a read-only disk, so they report the same errors as a start
+would. They skip the WAL and the store of a running node, because those files are changing.
 """
 
 from __future__ import annotations
@@ -32,84 +32,87 @@ IDENTITY = "identity"
 LOG = "log"
 STORE = "store"
 READ_MAX: Seconds = 2.0
-"""The log is read for so long; a node that has much to replay does it at its start."""
+"""The time limit for reading the WAL. The rest of a longer WAL is not checked."""
 
 
 def check_contents(
-    subject: Target,
+    target: Target,
     is_running: bool,
     cluster: ProbeResult | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> list[Finding]:
-    """Format, identity, log and store of what is there; only the format while the node runs. Blocks for `READ_MAX`, about.
+    """Check the format, identity, WAL and store. While the node is running, check only the format.
 
-    `cluster`: what one of its nodes says, if any answers.
+    This blocks for up to about `READ_MAX`. `cluster` is the probe result of any member, or None if none
+    responded.
     """
-    if not os.path.isdir(subject.path):
-        return [skipped(FORMAT, "there is no data directory yet"), *judge_newcomer(subject.config, cluster)]
+    if not os.path.isdir(target.path):
+        return [skipped(FORMAT, "there is no data directory yet"), *judge_newcomer(target.config, cluster)]
     try:
-        disk = ReadOnlyDisk(subject.path)
+        disk = ReadOnlyDisk(target.path)
         try:
-            found = check_format(disk, subject.path)
+            found = check_format(disk, target.path)
             if is_running:
                 return [
                     *found,
-                    skipped(LOG, "the node runs, and has read its log and its store when it started"),
+                    skipped(LOG, "the node is running, and checked its WAL and store when it started"),
                 ]
-            read = _check_log(subject, disk, clock, cluster)
-            if holder(subject.path):
-                return [*found, skipped(LOG, "the node was started while its log was read")]
+            read = _check_log(target, disk, clock, cluster)
+            if holder(target.path):
+                return [*found, skipped(LOG, "the node was started while the doctor was reading its WAL")]
             return [*found, *read]
         except UnknownFormat as error:
-            text, advice = _sentences(error.message)
+            text, advice = _split_advice(error.message)
             return [problem(FORMAT, text, advice)]
         finally:
             disk.close_all()
     except PermissionError as error:
-        text = f"{error.filename} may not be read by this user"
-        return [skipped(FORMAT, text, subject.who_may_look)]
+        text = f"{error.filename} is not readable by this user"
+        return [skipped(FORMAT, text, target.who_may_look)]
 
 
 def check_format(disk: RealDisk, path: str) -> list[Finding]:
-    """The version of what is there. Raises UnknownFormat."""
-    mark = data_format.read_mark(disk, path)
+    """Report the data format version. Raise `UnknownFormat` if this release does not support it."""
+    marker = data_format.read_mark(disk, path)
     version = data_format.version_of(disk, path)
     data_format.check(version, path)
-    if mark is None:
+    if marker is None:
         return [ok(FORMAT, f"{version.version}: no {data_format.FORMAT_NAME} yet; the next start writes it")]
-    return [ok(FORMAT, f"{mark.version}" + (f", written by kvnode {mark.release}" if mark.release else ""))]
-
-
-def _check_log(
-    subject: Target, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: ProbeResult | None
-) -> list[Finding]:
-    log = Wal(disk, subject.config.storage.segment_size_bytes)
-    budget = _Budget(log.recover(), clock)
-    try:
-        recovered = replay(budget)
-    except (KvnodeError, DiskFailed) as error:
-        found, advice = _sentences(str(error))
-        return [problem(LOG, found, advice)]
-    if not recovered.records:
-        return [ok(LOG, "empty: this node has not started yet"), *judge_newcomer(subject.config, cluster)]
-    is_new = recovered.identity is not None and not recovered.identity.node
     return [
-        *_check_identity(subject, recovered),
-        *_judge_log(subject, log, recovered, budget.exhausted),
-        *(judge_newcomer(subject.config, cluster) if is_new else ()),
-        *judge_way_back(subject.config, members_of(recovered.cluster_map)),
-        *(judge_addresses(subject.config, members_of(recovered.cluster_map)) if cluster is None else ()),
+        ok(FORMAT, f"{marker.version}" + (f", written by kvnode {marker.release}" if marker.release else ""))
     ]
 
 
-class _Budget:
-    """As many of the records as can be read in time."""
+def _check_log(
+    target: Target, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: ProbeResult | None
+) -> list[Finding]:
+    log = Wal(disk, target.config.storage.segment_size_bytes)
+    records = _TimeLimitedRecords(log.recover(), clock)
+    try:
+        recovered = replay(records)
+    except (KvnodeError, DiskFailed) as error:
+        found, advice = _split_advice(str(error))
+        return [problem(LOG, found, advice)]
+    if not recovered.records:
+        return [ok(LOG, "empty: this node has not started yet"), *judge_newcomer(target.config, cluster)]
+    is_new = recovered.identity is not None and not recovered.identity.node
+    return [
+        *_check_identity(target, recovered),
+        *_check_wal_and_store(target, log, recovered, records.exhausted),
+        *(judge_newcomer(target.config, cluster) if is_new else ()),
+        *judge_way_back(target.config, members_of(recovered.cluster_map)),
+        *(judge_addresses(target.config, members_of(recovered.cluster_map)) if cluster is None else ()),
+    ]
+
+
+class _TimeLimitedRecords:
+    """An iterable over WAL records that stops after `READ_MAX`."""
 
     def __init__(self, records: Iterable[Record], clock: Callable[[], float]) -> None:
         self._records = records
         self._clock = clock
         self.exhausted = False
-        """Whether all were read."""
+        """True if all records were read within the time limit."""
 
     def __iter__(self) -> Iterator[Record]:
         until = self._clock() + READ_MAX
@@ -120,13 +123,13 @@ class _Budget:
         self.exhausted = True
 
 
-def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
-    config = subject.config
+def _check_identity(target: Target, recovered: Recovered) -> list[Finding]:
+    config = target.config
     identity = recovered.identity
     if identity is None:
-        return [skipped(IDENTITY, "what was read of the log does not say whose it is")]
+        return [skipped(IDENTITY, "the part of the WAL that was read contains no node identity")]
     try:
-        identity.expect(config.cluster.id, config.node.name, config.cluster.shards, subject.path)
+        identity.expect(config.cluster.id, config.node.name, config.cluster.shards, target.path)
     except KvnodeError as error:
         found, _, advice = error.message.partition(": ")
         return [problem(IDENTITY, found, advice[:1].upper() + advice[1:])]
@@ -134,7 +137,7 @@ def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
         return [
             ok(
                 IDENTITY,
-                f"for {config.node.name} of cluster {identity.cluster_id}, which has not taken it in yet",
+                f"node {config.node.name}, which has not joined cluster {identity.cluster_id} yet",
             )
         ]
     return [
@@ -145,47 +148,52 @@ def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
     ]
 
 
-def _judge_log(subject: Target, log: Wal, recovered: Recovered, is_whole: bool) -> list[Finding]:
+def _check_wal_and_store(
+    target: Target, log: Wal, recovered: Recovered, is_fully_read: bool
+) -> list[Finding]:
     size = size_text(log.size_bytes)
-    if not is_whole:
+    if not is_fully_read:
         return [
             ok(
                 LOG,
-                f"{recovered.records} records, the first {size}, are whole; the rest was not read, for want of time",
+                f"the first {recovered.records} records ({size}) are intact; the rest was not read within "
+                "the time limit",
             )
         ]
-    whole = ok(LOG, f"{recovered.records} records in {size}, all whole")
-    if not os.path.isdir(os.path.join(subject.path, STORE_NAME)):
+    intact = ok(LOG, f"{recovered.records} records in {size}, all intact")
+    if not os.path.isdir(os.path.join(target.path, STORE_NAME)):
         return [
-            whole,
+            intact,
             warning(
-                STORE, "there is a log, and no store", "Restore the whole data directory, if there was one"
+                STORE,
+                "the data directory has a WAL but no store",
+                "If the node had a store, restore the whole data directory",
             ),
         ]
     try:
-        return [whole, _check_store(subject, recovered)]
+        return [intact, _check_store(target, recovered)]
     except (KvnodeError, DiskFailed) as error:
-        found, advice = _sentences(str(error))
-        return [whole, problem(STORE, found, advice)]
+        found, advice = _split_advice(str(error))
+        return [intact, problem(STORE, found, advice)]
 
 
-def _check_store(subject: Target, recovered: Recovered) -> Finding:
-    """Whether each shard's log continues what the store holds. Raises Corrupt."""
+def _check_store(target: Target, recovered: Recovered) -> Finding:
+    """Check that each shard's log continues where the store ends. Raise `Corrupt` if there is a gap."""
     store = LmdbStore(
-        os.path.join(subject.path, STORE_NAME), subject.config.storage.store_size_bytes_max, is_read_only=True
+        os.path.join(target.path, STORE_NAME), target.config.storage.store_size_bytes_max, is_read_only=True
     )
     try:
-        for shard in range(subject.config.cluster.shards):
+        for shard in range(target.config.cluster.shards):
             flushed = StateMachine.position(store.get(shard, META))
             recovered.shard(shard).log(
-                shard, flushed.index, flushed.term, subject.config.replication.entries_retained
+                shard, flushed.index, flushed.term, target.config.replication.entries_retained
             )
-        return ok(STORE, f"{size_text(store.size_bytes)}; the log continues it in every shard")
+        return ok(STORE, f"{size_text(store.size_bytes)}; consistent with the WAL in every shard")
     finally:
         store.close()
 
 
-def _sentences(message: str) -> tuple[str, str]:
-    """What was found, and what to do: an error's first sentence and the others."""
+def _split_advice(message: str) -> tuple[str, str]:
+    """Split an error message into its first sentence, the finding, and the rest, the advice."""
     found, *advice = re.split(r"[.;] ", message, maxsplit=1)
     return found, "".join(part[:1].upper() + part[1:] for part in advice)

@@ -1,7 +1,4 @@
-"""The interpreter and the libraries that the node would run on: present, and in their fast builds.
-
-Owns which libraries have slow substitutes. Imports them only to ask.
-"""
+"""Checks that the required libraries are installed and use their compiled implementations."""
 
 from __future__ import annotations
 
@@ -15,13 +12,13 @@ NAME = "software"
 
 
 def check_software(transport: str) -> list[Finding]:
-    """Versions, and what runs without its compiled part."""
+    """Report the versions in use, and warn about libraries that have fallen back to pure Python."""
     what = f"kvnode {__version__}, Python {platform.python_version()}, transport {transport}"
     if importlib.util.find_spec("uvloop") is None:
         return [
             problem(
                 NAME,
-                f"{what}; uvloop is not installed, and the node does not start without",
+                f"{what}; uvloop is not installed, and the node cannot start without it",
                 "pip install uvloop",
             )
         ]
@@ -32,7 +29,7 @@ def check_software(transport: str) -> list[Finding]:
 
 
 def slow_libraries(crc32c: str, protobuf: str) -> list[str]:
-    """Those that fell back to Python, from what they say of themselves."""
+    """Return the libraries whose reported implementation is pure Python."""
     return [
         name
         for name, is_slow in (("google-crc32c", crc32c == "python"), ("protobuf", protobuf == "python"))

@@ -1,6 +1,6 @@
-"""The data directory and what it lies on: is it there, the service's, large enough, and on a disk that keeps its word?
+"""Checks the data directory's permissions, free space and file system type.
 
-Owns judgements about the directory as a whole; what is in it `kvnode.doctor.data_dir` reads.
+`kvnode.doctor.data_dir` checks the contents of the directory.
 """
 
 from __future__ import annotations
@@ -24,14 +24,17 @@ SPACE = "disk space"
 FILE_SYSTEM = "file system"
 NEARLY_FULL_SIZE_BYTES = 2 * GIB
 NEARLY_FULL_SHARE = 0.1
-"""With less than both free, say so in time. (The alert `KvnodeDiskNearlyFull` fires at the first.)"""
+"""The doctor warns if the free space is below both this share and `NEARLY_FULL_SIZE_BYTES`.
+
+The alert `KvnodeDiskNearlyFull` uses the same size.
+"""
 NEARLY_FULL_STORE_SHARE = 0.8
-"""The share of the store's limit at which the alert `KvnodeStoreNearlyFull` fires, too."""
+"""The share of the store's limit at which the doctor warns and the alert `KvnodeStoreNearlyFull` fires."""
 _LOCAL = ("ext4", "xfs", "btrfs")
-"""File systems whose behaviour the log relies on (docs/protocols/storage.md)."""
-_OF_MEMORY = ("tmpfs", "ramfs")
-_OF_A_CONTAINER = ("overlay", "aufs")
-_OF_A_NETWORK = (
+"""The file systems whose behaviour the WAL relies on (docs/protocols/storage.md)."""
+_IN_MEMORY = ("tmpfs", "ramfs")
+_CONTAINER_LAYERS = ("overlay", "aufs")
+_NETWORK = (
     "nfs",
     "nfs4",
     "cifs",
@@ -47,74 +50,76 @@ _OF_A_NETWORK = (
 )
 
 
-# ---- the directory ----------------------------------------------------------------------------------------------------
+def check_directory(target: Target) -> list[Finding]:
+    """Check that the service user can use or create the data directory.
 
-
-def check_directory(subject: Target) -> list[Finding]:
-    """Whether the service's user can use the data directory, or make it. Forks where that is somebody else: no threads yet."""
-    path = subject.path
+    This may fork, so call it before starting threads.
+    """
+    path = target.path
     if not os.path.lexists(path):
-        return [_missing(subject)]
-    said = as_user(subject.uid, lambda: obstacle(path))
-    if said is None:
-        found = f"{path} belongs to {subject.user}: this user cannot tell what that one may do"
-        return [skipped(DIRECTORY, found, subject.who_may_look)]
-    if said:
-        found, _, cure = said.partition(": ")
-        return [problem(DIRECTORY, found, cure[:1].upper() + cure[1:])]
-    users = f"of user {subject.user}" + (
-        "" if subject.is_mine else f", looked at by {user_name(os.geteuid())}"
-    )
-    use = f"in use by process {subject.pid}" if subject.pid else "not in use"
+        return [_check_missing_directory(target)]
+    error = as_user(target.uid, lambda: obstacle(path))
+    if error is None:
+        found = f"{path} belongs to {target.user}, whose permissions this user cannot check"
+        return [skipped(DIRECTORY, found, target.who_may_look)]
+    if error:
+        found, _, advice = error.partition(": ")
+        return [problem(DIRECTORY, found, advice[:1].upper() + advice[1:])]
+    users = f"for user {target.user}" + ("" if target.is_mine else f", checked by {user_name(os.geteuid())}")
+    use = f"in use by process {target.pid}" if target.pid else "not in use"
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o007:
-        found = f"{path} {users}, {use}; every user of this host may look into it (mode {mode:o})"
+        found = f"{path} {users}, {use}; it is accessible to every user of this host (mode {mode:o})"
         return [warning(DIRECTORY, found, f"chmod 700 {path}")]
     return [ok(DIRECTORY, f"{path} {users}, {use}")]
 
 
-def _missing(subject: Target) -> Finding:
-    path = subject.path
-    above = existing(subject.path)
-    what = f"{path} is not there yet; the first start makes it"
-    know = "If this node has run before, its file system is not mounted: do not start it before it is"
-    may = as_user(
-        subject.uid, lambda: "yes" if os.path.isdir(above) and os.access(above, os.W_OK | os.X_OK) else "no"
+def _check_missing_directory(target: Target) -> Finding:
+    path = target.path
+    parent = existing(target.path)
+    what = f"{path} does not exist yet; the first start creates it"
+    advice = "If this node has run before, its file system is not mounted: mount it before you start the node"
+    can_create = as_user(
+        target.uid, lambda: "yes" if os.path.isdir(parent) and os.access(parent, os.W_OK | os.X_OK) else "no"
     )
-    if may is None:
-        return skipped(DIRECTORY, f"{what}, if {subject.user} may write to {above}", know)
-    if may != "yes":
-        found = f"{path} is not there, and {subject.user} may not make it in {above}; a unit with StateDirectory= does"
-        return warning(
-            DIRECTORY, found, f"Without such a unit, as root: install -d -o {subject.user} -m 700 {path}"
+    if can_create is None:
+        return skipped(DIRECTORY, f"{what}, if {target.user} may write to {parent}", advice)
+    if can_create != "yes":
+        found = (
+            f"{path} does not exist, and {target.user} may not create it in {parent}; a systemd unit with "
+            "StateDirectory= creates it"
         )
-    return ok(DIRECTORY, f"{what} for user {subject.user}", know)
+        return warning(
+            DIRECTORY, found, f"Without such a unit, as root: install -d -o {target.user} -m 700 {path}"
+        )
+    return ok(DIRECTORY, f"{what} for user {target.user}", advice)
 
 
 def existing(path: str) -> str:
-    """The path itself, or the nearest one above it that exists."""
+    """Return `path` if it exists, or else its nearest existing ancestor."""
     while not os.path.exists(path):
         path = os.path.dirname(path)
     return path
 
 
-# ---- space ------------------------------------------------------------------------------------------------------------
-
-
-def check_space(subject: Target) -> list[Finding]:
-    """Free space against what the node needs to go on: its ballast and the next segments; the quota; inodes."""
-    storage = subject.config.storage
-    path = existing(subject.path)
+def check_space(target: Target) -> list[Finding]:
+    """Check the free space, the quota and the inodes against what the ballast and the next segments need."""
+    storage = target.config.storage
+    path = existing(target.path)
     try:
         status = os.statvfs(path)
-        used, needed = _used_and_needed(subject)
+        used, needed = _used_and_needed(target)
     except OSError as error:
-        return [skipped(SPACE, f"{error.filename}: {error.strerror}", subject.who_may_look)]
+        return [skipped(SPACE, f"{error.filename}: {error.strerror}", target.who_may_look)]
     size = status.f_blocks * status.f_frsize
     free = status.f_bavail * status.f_frsize
     if status.f_files and not status.f_favail:
         return [
-            problem(SPACE, f"the file system of {path} has no inodes left", "Delete files of others there")
+            problem(
+                SPACE,
+                f"the file system of {path} has no inodes left",
+                "Delete files there that do not belong to kvnode",
+            )
         ]
     what = f"{size_text(free)} of {size_text(size)} free"
     if storage.quota_bytes:
@@ -123,12 +128,18 @@ def check_space(subject: Target) -> list[Finding]:
         free = min(free, max(0, storage.quota_bytes - used))
     more = "Delete what does not belong to kvnode, enlarge the file system, or raise storage.quota_bytes"
     if free < needed:
-        found = f"{what}; the next segments and the ballast take {size_text(needed)}, and without them writes are refused"
+        found = (
+            f"{what}; the next WAL segments and the ballast need {size_text(needed)}, and without that "
+            "space writes are rejected"
+        )
         return [problem(SPACE, found, more)]
-    usage = _usage(subject) if os.path.isdir(subject.path) else DiskUsage(free, storage.quota_bytes, {})
+    usage = _usage(target) if os.path.isdir(target.path) else DiskUsage(free, storage.quota_bytes, {})
     capacity = capacity_of(usage, storage)
     if capacity.is_too_small:
-        found = f"{what}; two log segments and the ballast leave the store a limit of {size_text(capacity.limit_bytes)}"
+        found = (
+            f"{what}; two WAL segments and the ballast leave the store a limit of only "
+            f"{size_text(capacity.limit_bytes)}"
+        )
         return [
             problem(
                 SPACE, found, f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes"
@@ -139,30 +150,30 @@ def check_space(subject: Target) -> list[Finding]:
         what += f"; the store uses {size_text(used_bytes)} of its limit of {size_text(capacity.limit_bytes)}"
         what += f", in a file of {size_text(usage.sizes[STORE_NAME])}"
         advice = f"Delete keys, or give the store more space: it is limited by {capacity.bound}"
-        # Only a warning: a full node must be able to start, or its keys could never be deleted.
+        # This is only a warning, because a full node must be able to start so that keys can be deleted.
         if used_bytes >= NEARLY_FULL_STORE_SHARE * capacity.limit_bytes:
             return [warning(SPACE, f"{what}: at the limit, writes that add data are rejected", advice)]
     if free < min(NEARLY_FULL_SIZE_BYTES, NEARLY_FULL_SHARE * size):
-        return [warning(SPACE, f"{what}: nearly full; when it is full, writes are refused", more)]
+        return [warning(SPACE, f"{what}: nearly full; when it is full, writes are rejected", more)]
     if storage.quota_bytes > status.f_blocks * status.f_frsize:
-        found = f"{what}: storage.quota_bytes is more than the file system has, so it never takes effect"
-        return [warning(SPACE, found, "Set it below the size of the file system, or leave it out")]
+        found = f"{what}: storage.quota_bytes exceeds the size of the file system, so it never takes effect"
+        return [warning(SPACE, found, "Set it below the size of the file system, or remove the setting")]
     return [ok(SPACE, what)]
 
 
-def _usage(subject: Target) -> DiskUsage:
-    disk = RealDisk(subject.path, subject.config.storage.quota_bytes)
+def _usage(target: Target) -> DiskUsage:
+    disk = RealDisk(target.path, target.config.storage.quota_bytes)
     try:
         return disk.usage()
     finally:
         disk.close_all()
 
 
-def _used_and_needed(subject: Target) -> tuple[int, int]:
-    storage = subject.config.storage
-    if not os.path.isdir(subject.path):
+def _used_and_needed(target: Target) -> tuple[int, int]:
+    storage = target.config.storage
+    if not os.path.isdir(target.path):
         return 0, storage.ballast_size_bytes + 2 * storage.segment_size_bytes
-    names = _usage(subject).sizes
+    names = _usage(target).sizes
     used = sum(names.values())
     segments = any(re.fullmatch(r"log-\d{16}", name) for name in names)
     missing = [
@@ -172,23 +183,20 @@ def _used_and_needed(subject: Target) -> tuple[int, int]:
     return used, sum(missing) + (0 if "log-spare" in names else storage.segment_size_bytes)
 
 
-# ---- the file system ----------------------------------------------------------------------------------------------------
-
-
 class Mount(NamedTuple):
-    """What the data directory lies on."""
+    """A mounted file system."""
 
     point: str
     kind: str
     source: str
     options: frozenset[str]
-    """Of the mount and of the file system."""
+    """The options of both the mount and the superblock."""
 
 
-def check_file_system(subject: Target, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
-    """Whether what lies there stays there, and whether a sync means what it says."""
+def check_file_system(target: Target, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
+    """Check that the data directory is on a persistent, local file system with a reliable fsync."""
     try:
-        mount = find_mount(mounts.read_text(), os.path.realpath(existing(subject.path)))
+        mount = find_mount(mounts.read_text(), os.path.realpath(existing(target.path)))
     except OSError:
         mount = None
     if mount is None:
@@ -197,12 +205,15 @@ def check_file_system(subject: Target, mounts: Path = Path("/proc/self/mountinfo
 
 
 def find_mount(mountinfo: str, path: str) -> Mount | None:
-    """The mount that `path` lies on, from the text of /proc/self/mountinfo (proc_pid_mountinfo(5)); the last of several."""
+    """Return the mount that contains `path`, given the text of /proc/self/mountinfo (proc_pid_mountinfo(5)).
+
+    If several file systems are mounted at the same point, the last one wins.
+    """
     found = None
     for line in mountinfo.splitlines():
-        mounted, separator, of_super = line.partition(" - ")
+        mounted, separator, superblock = line.partition(" - ")
         words = mounted.split()
-        more = of_super.split()
+        more = superblock.split()
         if not separator or len(words) < 6 or len(more) < 3:
             continue
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), words[4])
@@ -216,26 +227,28 @@ def find_mount(mountinfo: str, path: str) -> Mount | None:
 
 
 def judge_mount(mount: Mount) -> Finding:
-    """What to expect of such a file system."""
+    """Return the finding for a data directory on this mount."""
     what = f"{mount.kind} on {mount.point}"
-    if mount.kind in _OF_MEMORY:
-        found = f"{what}: in memory. A reboot empties it, and a node without its data is a new node, which the others refuse"
-        return warning(
-            FILE_SYSTEM, found, "Put node.data_dir on a disk; in memory only for trying things out"
-        )
-    if mount.kind in _OF_A_CONTAINER:
-        found = f"{what}: a container's own layer, which goes with the container"
-        return warning(FILE_SYSTEM, found, "Put node.data_dir on a volume")
-    if mount.kind in _OF_A_NETWORK:
+    if mount.kind in _IN_MEMORY:
         found = (
-            f"{what}: over a network. Syncs are slow, locks may not hold, and an outage of it stops the node"
+            f"{what}: it is in memory, so a reboot erases the data, and the node cannot rejoin until it is "
+            "replaced"
+        )
+        return warning(FILE_SYSTEM, found, "Put node.data_dir on a disk, unless you are only experimenting")
+    if mount.kind in _CONTAINER_LAYERS:
+        found = f"{what}: it is a container's writable layer, which is deleted with the container"
+        return warning(FILE_SYSTEM, found, "Put node.data_dir on a volume")
+    if mount.kind in _NETWORK:
+        found = (
+            f"{what}: it is a network file system, so fsync is slow, locks may be unreliable, and an outage "
+            "stops the node"
         )
         return warning(
-            FILE_SYSTEM, found, "Put node.data_dir on a disk of this host: kvnode replicates by itself"
+            FILE_SYSTEM, found, "Put node.data_dir on a local disk; kvnode replicates the data itself"
         )
     if {"nobarrier", "barrier=0"} & mount.options:
-        found = f"{what} without write barriers: a power failure may lose what was acknowledged"
+        found = f"{what} without write barriers: a power failure may lose acknowledged writes"
         return warning(FILE_SYSTEM, found, "Mount it with barriers, unless a battery backs the disk's cache")
     if mount.kind not in _LOCAL:
-        return ok(FILE_SYSTEM, f"{what}: not among those that kvnode is tested on ({', '.join(_LOCAL)})")
+        return ok(FILE_SYSTEM, f"{what}: kvnode is tested only on {', '.join(_LOCAL)}")
     return ok(FILE_SYSTEM, what)

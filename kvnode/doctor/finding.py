@@ -1,7 +1,4 @@
-"""What a check answers: how it is, what was found, and what to do.
-
-Owns the levels. Never formats: that is `kvnode.doctor.report`.
-"""
+"""The result of a doctor check: a severity, what was found, and advice."""
 
 from __future__ import annotations
 
@@ -11,62 +8,62 @@ from typing import NamedTuple
 
 
 class Severity(StrEnum):
-    """How it is."""
+    """The severity of a finding."""
 
     OK = "ok"
     WARNING = "warning"
-    """The node works, but worse, or less safely, than it could."""
+    """The node works, but is slower or less safe than it could be."""
     PROBLEM = "problem"
     """The node cannot start, cannot reach its peers, or will fail."""
     SKIPPED = "skipped"
-    """It could not be looked at; why not is what was found."""
+    """The check could not run. The finding gives the reason."""
 
 
 class Finding(NamedTuple):
-    """One thing that was looked at. `advice`: a sentence, or empty."""
+    """The result of one check. `found` describes the state, and `advice` says what to do or is empty."""
 
     name: str
-    level: Severity
+    severity: Severity
     found: str
     advice: str = ""
 
 
 def ok(name: str, found: str, advice: str = "") -> Finding:
-    """All is well; `advice` may say what to know about it."""
+    """Return a finding that needs no action."""
     return Finding(name, Severity.OK, found, advice)
 
 
 def warning(name: str, found: str, advice: str) -> Finding:
-    """It works, but see to it."""
+    """Return a finding that needs attention although the node works."""
     return Finding(name, Severity.WARNING, found, advice)
 
 
 def problem(name: str, found: str, advice: str) -> Finding:
-    """It does not work."""
+    """Return a finding that keeps the node from working."""
     return Finding(name, Severity.PROBLEM, found, advice)
 
 
 def skipped(name: str, found: str, advice: str = "") -> Finding:
-    """Nobody knows, because of what was found."""
+    """Return a finding for a check that could not run, with the reason in `found`."""
     return Finding(name, Severity.SKIPPED, found, advice)
 
 
 def attempt(name: str, run: Callable[..., list[Finding]], *arguments: object) -> list[Finding]:
-    """What a check finds; a host that is broken in a way that it did not expect keeps no other check from running."""
+    """Run a check, and report an unexpected exception as a skipped finding so that other checks still run."""
     try:
         return run(*arguments)
     except Exception as error:
         return [
             skipped(
                 name,
-                f"could not be looked at: {error!r}",
-                "See the kernel log, if it is an error of the disk",
+                f"the check failed: {error!r}",
+                "If this is a disk error, see the kernel log (`dmesg`)",
             )
         ]
 
 
 def size_text(size_bytes: float) -> str:
-    """As people write sizes: "64 MiB"."""
+    """Format a size for display, such as "64 MiB"."""
     units = ["bytes", "KiB", "MiB", "GiB", "TiB"]
     while size_bytes >= 1024 and len(units) > 1:
         size_bytes /= 1024

@@ -1,6 +1,7 @@
-"""How long the data directory's disk takes to make a write durable: what every strong write waits for, on two disks at least.
+"""Measures the fsync latency of the data directory's disk, which every strong write waits for.
 
-Owns a probe file without a name, which is gone however the probe ends. Never touches a file of the node.
+The measurement uses an unnamed temporary file, so it leaves nothing behind and never touches the node's
+files.
 """
 
 from __future__ import annotations
@@ -23,49 +24,60 @@ NAME = "sync latency"
 SYNCS = 100
 WRITE_SIZE_BYTES = 4096
 PROBE_MAX: Seconds = 2.0
-"""After so long the syncs that were made must do."""
+"""The measurement stops after this time, even if it has made fewer than `SYNCS` syncs."""
 SLOW: Seconds = 0.010
-"""Of the 99th percentile. etcd waits for its disk in the same places, and its documentation asks for less than this of
-`wal_fsync_duration_seconds` in production."""
+"""The p99 latency that gives a warning. etcd, which syncs at the same points, recommends this limit for
+`wal_fsync_duration_seconds` in production.
+"""
 TOO_SLOW: Seconds = 0.100
-"""Of the 99th percentile. An idle disk's syncs get several times slower under load, and at `election.timeout_ms_min` (800 ms) a
-leader whose write hangs gives up its leadership."""
+"""The p99 latency that counts as a problem.
+
+Syncs get several times slower under load, and a leader whose write takes `election.timeout_ms_min` (800 ms by
+default) steps down.
+"""
 HANGS: Seconds = 10.0
-"""A probe that has not ended by then is waiting for the disk."""
-BIG_ENOUGH = 20
-"""Of so few syncs a 99th percentile is the slowest; of fewer it says nothing."""
+"""If the measurement has not finished after this time, the disk is considered to hang."""
+SYNCS_MIN = 20
+"""The minimum number of syncs for a meaningful p99. A disk that manages fewer within `PROBE_MAX` is too slow.
+"""
 
 
-def check_sync_time(subject: Target) -> list[Finding]:
-    """Write and sync a probe file in the data directory, or where it will be. Blocks for `PROBE_MAX` at most, and one sync."""
-    where = existing(subject.path)
+def check_sync_time(target: Target) -> list[Finding]:
+    """Measure fsync in the data directory or its nearest existing ancestor.
+
+    Block for `PROBE_MAX` plus one sync.
+    """
+    where = existing(target.path)
     try:
         return [judge(measure(where))]
     except OSError as error:
-        return [
-            skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", subject.who_may_look)
-        ]
+        return [skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", target.who_may_look)]
 
 
-async def check_sync_time_bounded(subject: Target) -> list[Finding]:
-    """The same on a thread of its own, which is left behind if the disk hangs."""
+async def check_sync_time_bounded(target: Target) -> list[Finding]:
+    """Run `check_fsync_latency` on a daemon thread, which is abandoned if the disk hangs."""
     outcome: Future[list[Finding]] = Future()
 
     def probe() -> None:
-        outcome.set_running_or_notify_cancel()  # (From now on it is not cancelled any more, and takes a late result.)
-        outcome.set_result(attempt(NAME, check_sync_time, subject))
+        # A running future cannot be cancelled, so setting the result after the timeout does not raise.
+        outcome.set_running_or_notify_cancel()
+        outcome.set_result(attempt(NAME, check_sync_time, target))
 
     threading.Thread(target=probe, name="probe", daemon=True).start()
     try:
         async with asyncio.timeout(HANGS):
             return await asyncio.wrap_future(outcome)
     except TimeoutError:
-        found = f"a write of 4 KiB is not on the disk after {HANGS:.0f} s"
+        found = f"a 4 KiB write did not reach the disk within {HANGS:.0f} s"
         return [problem(NAME, found, "The disk hangs: see the kernel log (`dmesg`)")]
 
 
 def measure(directory: str, clock: Callable[[], float] = time.perf_counter) -> list[Seconds]:
-    """How long each fdatasync took, after a write into space that was reserved before, as the log does it. Raises OSError."""
+    """Return the duration of each fdatasync after a write to preallocated space, which is how the WAL writes.
+
+    Raises:
+        OSError: The probe file cannot be created or written.
+    """
     durations: list[Seconds] = []
     until = clock() + PROBE_MAX
     with tempfile.TemporaryFile(dir=directory, prefix="kvnode-doctor-", buffering=0) as probe:
@@ -84,25 +96,26 @@ def measure(directory: str, clock: Callable[[], float] = time.perf_counter) -> l
 
 
 def judge(durations: Sequence[Seconds]) -> Finding:
-    """What the durations mean for a node."""
-    half = percentile(durations, 50)
-    most = percentile(durations, 99)
-    what = f"{len(durations)} writes of 4 KiB: p50 {half * 1000:.2f} ms, p99 {most * 1000:.2f} ms"
-    if most > TOO_SLOW or len(durations) < BIG_ENOUGH:
-        found = f"{what}; above {TOO_SLOW * 1000:.0f} ms leaders will lose their leadership whenever there is load"
+    """Return the finding for the measured fsync durations."""
+    p50 = percentile(durations, 50)
+    p99 = percentile(durations, 99)
+    what = f"{len(durations)} writes of 4 KiB: p50 {p50 * 1000:.2f} ms, p99 {p99 * 1000:.2f} ms"
+    if p99 > TOO_SLOW or len(durations) < SYNCS_MIN:
+        found = f"{what}; above {TOO_SLOW * 1000:.0f} ms, leaders will lose their leadership under load"
         return problem(
-            NAME, found, "Use a disk that syncs fast (an SSD with power-loss protection), shared with nobody"
+            NAME, found, "Use a dedicated disk with fast fsync, such as an SSD with power-loss protection"
         )
-    if most > SLOW:
+    if p99 > SLOW:
         found = (
-            f"{what}; every strong write waits so long for two disks, and above {SLOW * 1000:.0f} ms it shows"
+            f"{what}; every strong write waits for an fsync on two disks, and more than {SLOW * 1000:.0f} "
+            "ms is noticeable"
         )
         return warning(
-            NAME, found, "Use a disk that syncs faster, or see who else writes to it (`iostat -x 1`)"
+            NAME, found, "Use a disk with faster fsync, or check what else writes to it (`iostat -x 1`)"
         )
     return ok(NAME, what)
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The value that so many percent of them do not exceed."""
+    """Return the given percentile of `values`."""
     return sorted(values)[rank(len(values), percent) - 1]

@@ -1,6 +1,6 @@
-"""This host's clock, as the kernel knows it: does anything keep it?
+"""Checks that a time service synchronises this host's clock.
 
-Owns the reading of adjtimex(2), which is where chrony, ntpd and systemd-timesyncd leave their word. Never sets anything.
+chrony, ntpd and systemd-timesyncd all report their state to the kernel, where adjtimex(2) reads it.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from kvnode.doctor.finding import Finding, ok, skipped, warning
 
 NAME = "clock"
 STA_UNSYNC = 0x0040
-"""Nobody has disciplined the clock lately (include/uapi/linux/timex.h)."""
+"""The status bit for a clock that has not been synchronised recently (include/uapi/linux/timex.h)."""
 TIME_ERROR = 5
-ADVICE = "Start a time service and let it run: systemd-timesyncd (`timedatectl set-ntp true`) or chrony"
+ADVICE = "Enable a time service: systemd-timesyncd (`timedatectl set-ntp true`) or chrony"
 
 
 class _Timex(ctypes.Structure):
-    """struct timex; `modes` 0 only reads. What is behind `status` is only room."""
+    """The kernel's struct timex, with padding for the fields after `status`.
+
+    With `modes` 0, adjtimex only reads.
+    """
 
     _fields_ = (
         ("modes", ctypes.c_uint),
@@ -28,20 +31,20 @@ class _Timex(ctypes.Structure):
         ("maxerror", ctypes.c_long),
         ("esterror", ctypes.c_long),
         ("status", ctypes.c_int),
-        ("room", ctypes.c_long * 32),
+        ("padding", ctypes.c_long * 32),
     )
 
 
 class KernelClock(NamedTuple):
-    """What the kernel says."""
+    """The synchronisation state of the system clock."""
 
     is_synchronised: bool
     error_ms_max: float
-    """How wrong it may be at most, as the time service says; it grows while that is silent."""
+    """The maximum clock error that the time service reported. It grows until the next synchronisation."""
 
 
 def read_kernel_clock() -> KernelClock:
-    """Ask the kernel. Raises OSError, for instance where a container forbids it."""
+    """Read the clock's state from the kernel. Raise OSError if that fails, as it does in some containers."""
     buffer = _Timex()
     state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(buffer))
     if state < 0:
@@ -51,31 +54,37 @@ def read_kernel_clock() -> KernelClock:
 
 
 def decode(state: int, status: int, maxerror_us: int) -> KernelClock:
-    """What adjtimex's answer means."""
+    """Convert the return value and fields of adjtimex to a `KernelClock`."""
     return KernelClock(state != TIME_ERROR and not status & STA_UNSYNC, maxerror_us / 1000)
 
 
 def check_kernel_clock(skew_ms_max: int) -> list[Finding]:
-    """Whether something keeps the clock, and well enough for `clock.skew_ms_max`."""
+    """Check that the clock is synchronised to within `clock.skew_ms_max`."""
     try:
         clock = read_kernel_clock()
     except (OSError, AttributeError) as error:
-        return [skipped(NAME, f"the kernel does not say whether anything keeps it ({error})")]
+        return [skipped(NAME, f"cannot read the synchronisation state from the kernel ({error})")]
     return [judge_kernel_clock(clock, skew_ms_max)]
 
 
 def judge_kernel_clock(clock: KernelClock, skew_ms_max: int) -> Finding:
-    """Nothing is lost by a wrong clock, but stamps further ahead than `skew_ms_max` are refused."""
+    """Return the finding for the clock's state.
+
+    A wrong clock is only a warning. It loses no data, but peers reject timestamps more than `skew_ms_max`
+    ahead.
+    """
     if not clock.is_synchronised:
-        found = "no time service keeps it: it drifts away from the others'"
+        found = "not synchronised by a time service, so it will drift from the other nodes' clocks"
         return warning(NAME, found, ADVICE)
     if clock.error_ms_max > skew_ms_max:
         found = (
-            f"kept, but wrong by up to {clock.error_ms_max:.0f} ms, and clock.skew_ms_max is {skew_ms_max}"
+            f"synchronised, but the error may be up to {clock.error_ms_max:.0f} ms, and clock.skew_ms_max "
+            f"is {skew_ms_max}"
         )
         return warning(
             NAME,
             found,
-            "See why the time service hears nothing: `chronyc tracking`, `timedatectl timesync-status`",
+            "Check that the time service reaches its servers: `chronyc tracking`, `timedatectl "
+            "timesync-status`",
         )
-    return ok(NAME, f"kept by a time service, wrong by {clock.error_ms_max:.0f} ms at most")
+    return ok(NAME, f"synchronised, with an error of at most {clock.error_ms_max:.0f} ms")

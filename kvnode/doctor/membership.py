@@ -1,6 +1,7 @@
-"""This node and the cluster that runs: does that know it, and would the node find it again with an empty disk?
+"""Checks that this node is a member of the running cluster, and would find the cluster after losing its disk.
 
-`cluster.members` is whom an empty or starting node asks, and need not be the same everywhere.
+`cluster.members` lists the seed addresses that a starting node contacts. It need not be the same on all
+nodes.
 """
 
 from __future__ import annotations
@@ -20,69 +21,80 @@ ADDRESSES = "addresses"
 
 
 def check_running(
-    subject: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None
+    target: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None
 ) -> list[Finding]:
-    """Of a node that runs, by what is said at its port, `own`; of one that does not its data directory tells."""
-    config = subject.config
+    """Check the membership of a running node from `own`, the probe of its port.
+
+    For a stopped node, `kvnode.doctor.data_dir` reads the membership from the data directory.
+    """
+    config = target.config
     if isinstance(own, ProbeResult) and is_member(config, config.node.name, own):
         if own.split_restore:
             found, _, repair = own.split_restore.partition(". ")
             return [problem(MEMBERSHIP, found, repair)]
         return [*judge_way_back(config, own.members), *judge_addresses(config, (cluster or own).members)]
     findings = judge_addresses(config, cluster.members) if cluster is not None else []
-    if isinstance(own, ProbeFailure) and own.is_new and subject.pid:
+    if isinstance(own, ProbeFailure) and own.is_new and target.pid:
         findings += judge_newcomer(config, cluster)
     return findings
 
 
 def judge_newcomer(config: Config, cluster: ProbeResult | None) -> list[Finding]:
-    """What `cluster`, the word of one of its nodes, means for this one, whose data directory is empty; None: nobody answers."""
+    """Check that this node, whose data directory is empty, can join the cluster.
+
+    `cluster` is the probe result of any member, or None if none responded.
+    """
     me = config.node.name
     address = config.node.advertise
     if cluster is None or me in cluster.invited:
         return []
     if me not in cluster.members:
-        found = f"{config.cluster.id} has no member {me}: with its empty data directory it serves nothing until it is taken in"
-        return [problem(MEMBERSHIP, found, f"To take it in: kvctl node add {me}={address}")]
-    found = f"{me} is a member with another data directory: with this empty one it serves nothing"
+        found = (
+            f"{config.cluster.id} has no member {me}: its data directory is empty, so it serves nothing "
+            "until it is added"
+        )
+        return [problem(MEMBERSHIP, found, f"To add it, run: kvctl node add {me}={address}")]
+    found = f"{me} is a member with another data directory, and serves nothing with this empty one"
     return [
         problem(
-            MEMBERSHIP, found, f"Correct node.data_dir; or, if the other one is lost: kvctl node replace {me}"
+            MEMBERSHIP,
+            found,
+            f"Correct node.data_dir. If the original directory is lost, run: kvctl node replace {me}",
         )
     ]
 
 
 def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
-    """Whether this node, a member beside these, would ask any of them if its disk were lost."""
+    """Warn if this node would contact none of the other `members` after losing its disk."""
     me = config.node.name
     others = unconfigured_peers(config, members)
     if not others:
         return []
     found = (
-        f"cluster.members names only {me}, and the cluster has {', '.join(others)}, too: with an empty disk {me} would found a "
-        "second cluster under the same id, and answer that keys do not exist"
+        f"cluster.members names only {me}, but the cluster also has {', '.join(others)}: with an empty "
+        f"disk, {me} would bootstrap a second cluster with the same id and report existing keys as missing"
     )
     lines = ", ".join(f'{name} = "{members[name]}"' for name in others)
-    return [warning(MEMBERSHIP, found, f"Name the others in [cluster.members], too: {lines}")]
+    return [warning(MEMBERSHIP, found, f"Add the other members to [cluster.members]: {lines}")]
 
 
 def judge_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
-    """Compare the addresses in `cluster.members` with `members`, those of the cluster map."""
+    """Compare the addresses in `cluster.members` with those in the cluster map, given as `members`."""
     findings = []
     for name, configured in config.cluster.members.items():
         if members.get(name, configured) == configured:
             continue
-        found = f"the cluster map has {name} at {members[name]}, cluster.members.{name} is {configured}"
+        found = f"the cluster map has {name} at {members[name]}, but cluster.members.{name} is {configured}"
         advice = (
-            f"If {name} has moved, the map follows once {name} runs and a peer has called it at {configured}. Otherwise "
-            f"correct cluster.members.{name}"
+            f"If {name} has moved, the map is updated once {name} is running and a peer has reached it at "
+            f"{configured}. Otherwise correct cluster.members.{name}"
         )
         findings.append(warning(ADDRESSES, found, advice))
     return findings
 
 
 def judge_reachability(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
-    """Report the nodes that run but cannot be called, according to the answers of this node and its peers, by name."""
+    """Report nodes that are running but that peers cannot reach. `answers` has the probes by node name."""
     callers: dict[tuple[str, str], list[str]] = {}
     for name, answer in answers.items():
         if isinstance(answer, ProbeResult) and is_member(config, name, answer):
@@ -91,7 +103,7 @@ def judge_reachability(config: Config, answers: Mapping[str, ProbeResult | Probe
     return [
         problem(
             ADDRESSES,
-            f"{name} runs, but {', '.join(names)} cannot call it at {address}",
+            f"{name} is running, but {', '.join(names)} cannot reach it at {address}",
             f"Check the firewall, the port mapping and node.advertise of {name}",
         )
         for (name, address), names in callers.items()
@@ -99,5 +111,9 @@ def judge_reachability(config: Config, answers: Mapping[str, ProbeResult | Probe
 
 
 def members_of(cluster_map: ClusterMap | None) -> dict[str, str]:
-    """Name and "host:port" of those that a data directory knows; None: it knows nobody."""
-    return {node_of(one.name): one.address for one in cluster_map.members} if cluster_map is not None else {}
+    """Return the "host:port" of each member by name, or an empty dict if there is no cluster map."""
+    return (
+        {node_of(member.name): member.address for member in cluster_map.members}
+        if cluster_map is not None
+        else {}
+    )

@@ -1,8 +1,8 @@
-"""The nodes of `cluster.members`: does each address lead to the member that the configuration says, and do the clocks agree?
+"""Checks that each address in `cluster.members` leads to the expected node, and that the clocks agree.
 
-Owns the judgement of their answers. That nobody listens at a peer is a warning, since it may not have been started yet; that
-its host cannot be reached, or somebody else answers, is a problem. The list need not be that of other nodes, nor name every
-member: who is one is said by the cluster that runs.
+A refused connection is only a warning, because the peer may not have been started yet. An unreachable host or
+a different service is a problem. The running cluster decides who is a member, so `cluster.members` may be
+incomplete or differ between nodes.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ CLOCKS = "clocks of peers"
 
 
 def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
-    """What the peers' answers, by configured name, say about reaching them and about the time."""
+    """Return the findings about the peers and their clocks. `answers` has the probes by configured name."""
     if not answers:
-        return [skipped("peers", "cluster.members names nobody else")]
+        return [skipped("peers", "cluster.members lists no other node")]
     cluster = cluster_of(config, answers)
     findings = [
         skipped(
@@ -33,39 +33,39 @@ def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure
         else judge_peer(config, name, answer)
         for name, answer in answers.items()
     ]
-    told = {
+    responding = {
         name: answer
         for name, answer in answers.items()
         if isinstance(answer, ProbeResult) and is_member(config, name, answer)
     }
-    return [*findings, judge_clocks(config.clock.skew_ms_max, told)]
+    return [*findings, judge_clocks(config.clock.skew_ms_max, responding)]
 
 
 def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
-    """The word of one of its nodes, by configured name, about the configured cluster; None: none of them answers."""
+    """Return the probe result of any member of the configured cluster, or None if none responded."""
     return next(
         (
-            one
-            for name, one in answers.items()
-            if isinstance(one, ProbeResult) and is_member(config, name, one)
+            answer
+            for name, answer in answers.items()
+            if isinstance(answer, ProbeResult) and is_member(config, name, answer)
         ),
         None,
     )
 
 
 def is_member(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> bool:
-    """Whether it is the member `name` of the configured cluster who answers."""
+    """Return True if the probe reached the member `name` of the configured cluster."""
     return isinstance(answer, ProbeResult) and (answer.cluster_id, answer.name) == (config.cluster.id, name)
 
 
 def running_peers(config: Config) -> list[str]:
-    """Ask the other configured nodes, and return those that answer as members of a cluster with this id."""
+    """Probe the other configured nodes, and return the names of those that are running in this cluster."""
     others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
     credentials = credentials_of(config)
 
     async def ask_all() -> list[ProbeResult | ProbeFailure]:
         return await asyncio.gather(
-            *(ask(one, config.node.transport, credentials=credentials) for one in others.values())
+            *(ask(address, config.node.transport, credentials=credentials) for address in others.values())
         )
 
     return [
@@ -76,7 +76,7 @@ def running_peers(config: Config) -> list[str]:
 
 
 def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
-    """Whether `answer` is that of the member `name`."""
+    """Return the finding for the probe of the peer `name`."""
     address = config.cluster.members[name]
     title = f"peer {name}"
     where = f"{address}: "
@@ -87,54 +87,61 @@ def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) ->
             return problem(title, where + answer.reason, answer.advice)
         if answer.is_refused:
             return warning(
-                title, where + answer.reason, f"Start {name}, or correct its address here if it runs"
+                title,
+                where + answer.reason,
+                f"Start {name}. If it is already running, correct cluster.members.{name}",
             )
         if answer.is_other:
             advice = (
-                f"See what runs there: a node that hangs is silent, too. Or correct cluster.members.{name}"
+                "Check whether the node hangs or another service uses that port, or correct "
+                f"cluster.members.{name}"
             )
             return problem(title, where + answer.reason, advice)
         return problem(
             title,
             where + answer.reason,
-            f"Correct cluster.members.{name}, or see to the network and its firewalls",
+            f"Correct cluster.members.{name}, or check the network and its firewalls",
         )
     if answer.cluster_id != config.cluster.id:
         found = f"{where}node {answer.name} of cluster {answer.cluster_id}, not of {config.cluster.id}"
         return problem(
             title,
             found,
-            f"Correct cluster.members.{name} or cluster.id: nodes of two clusters refuse each other",
+            f"Correct cluster.members.{name} or cluster.id: nodes of different clusters reject each other",
         )
     if answer.name != name:
-        found = f"{where}answers as {answer.name}"
+        found = f"{where}the node there is {answer.name}, not {name}"
         return problem(title, found, f"Correct cluster.members.{name}")
     if answer.shards != config.cluster.shards:
-        found = f"{where}the cluster has {answer.shards} shards, cluster.shards is {config.cluster.shards}"
-        return problem(title, found, "Correct [cluster] here")
-    what = f"{where}kvnode {answer.version}, answers in {answer.round_trip * 1000:.1f} ms"
+        found = (
+            f"{where}the cluster has {answer.shards} shards, but cluster.shards is {config.cluster.shards}"
+        )
+        return problem(title, found, f"Set cluster.shards to {answer.shards} on this node")
+    what = f"{where}kvnode {answer.version}, round trip {answer.round_trip * 1000:.1f} ms"
     if answer.version != __version__:
         return ok(
-            title, f"{what}; this is {__version__}", "Different releases work together while an upgrade rolls"
+            title,
+            f"{what}; this host has {__version__}",
+            "Different releases work together during a rolling upgrade",
         )
     return ok(title, what)
 
 
 def judge_clocks(skew_ms_max: int, answers: Mapping[str, ProbeResult]) -> Finding:
-    """Whether the peers' clocks are near enough to this one's; what a round trip leaves open counts for them."""
+    """Check the peers' clock offsets against `skew_ms_max`, after subtracting the measurement uncertainty."""
     if not answers:
-        return skipped(CLOCKS, "no peer answers")
-    shown = []
+        return skipped(CLOCKS, "no peer responded")
+    offsets = []
     worst = 0.0
     for name, answer in answers.items():
         ahead_ms = answer.clock_ahead * 1000
-        open_ms = answer.round_trip * 1000 / 2 + 1
-        shown.append(f"{name} {ahead_ms:+.0f} ms (±{open_ms:.0f})")
-        worst = max(worst, abs(ahead_ms) - open_ms)
-    what = f"{', '.join(shown)}; clock.skew_ms_max is {skew_ms_max}"
-    advice = "See on each host whether a time service runs: `timedatectl`, `chronyc tracking`"
+        uncertainty_ms = answer.round_trip * 1000 / 2 + 1
+        offsets.append(f"{name} {ahead_ms:+.0f} ms (±{uncertainty_ms:.0f})")
+        worst = max(worst, abs(ahead_ms) - uncertainty_ms)
+    what = f"{', '.join(offsets)}; clock.skew_ms_max is {skew_ms_max}"
+    advice = "Check that a time service is running on each host: `timedatectl`, `chronyc tracking`"
     if worst > skew_ms_max:
-        return problem(CLOCKS, f"{what}: eventual writes of the node ahead are refused by the others", advice)
+        return problem(CLOCKS, f"{what}: peers reject the eventual writes of the node that is ahead", advice)
     if worst > skew_ms_max / 2:
-        return warning(CLOCKS, f"{what}: more than half of that", advice)
+        return warning(CLOCKS, f"{what}: an offset exceeds half of that limit", advice)
     return ok(CLOCKS, what)

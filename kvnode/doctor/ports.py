@@ -1,7 +1,7 @@
-"""The ports that the node listens on: free, its own already, or somebody else's.
+"""Checks that the node's ports are free or already used by the node itself.
 
-Owns how that is found out: by binding, without ever listening, so that nobody can connect to the doctor and a node that starts
-meanwhile finds the port free (both set SO_REUSEADDR).
+The check binds each port without listening, so no client can connect to the doctor. Both the doctor and the
+node set SO_REUSEADDR, so a node that starts during the check can still bind its port.
 """
 
 from __future__ import annotations
@@ -28,89 +28,102 @@ PORT = "port"
 METRICS_PORT = "metrics port"
 METRICS_MAX: Seconds = 1.0
 _UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
-_LISTENS = "0A"
-"""A socket's state in /proc/net/tcp (include/net/tcp_states.h)."""
+_TCP_LISTEN = "0A"
+"""The LISTEN state in /proc/net/tcp (include/net/tcp_states.h)."""
 
 
-async def check_ports(subject: Target, answer: ProbeResult | ProbeFailure) -> list[Finding]:
-    """`node.listen`, where `answer` is what is said now, and `metrics.listen` where it is set."""
-    findings = [check_port(subject, answer)]
-    if subject.config.metrics.listen:
-        findings.append(await _check_metrics_port(subject))
+async def check_ports(target: Target, answer: ProbeResult | ProbeFailure) -> list[Finding]:
+    """Check `node.listen` and, if set, `metrics.listen`. `answer` is the probe of `node.listen`."""
+    findings = [check_port(target, answer)]
+    if target.config.metrics.listen:
+        findings.append(await _check_metrics_port(target))
     return findings
 
 
-def check_port(subject: Target, answer: ProbeResult | ProbeFailure) -> Finding:
-    """Whether the node can listen on its port, or does; `answer` is what is said there."""
-    listen = subject.config.node.listen
+def check_port(target: Target, answer: ProbeResult | ProbeFailure) -> Finding:
+    """Check that the node can listen, or already listens, on its port. `answer` is the probe of that port."""
+    listen = target.config.node.listen
     error = bind(listen)
     if error is None:
-        if subject.pid:
-            found = f"{listen} is free, although process {subject.pid} has the data directory: it is starting, or listens elsewhere"
-            return warning(PORT, found, "See its log; restart it if the configuration was changed")
-        return _free(subject, PORT, listen, "node.listen")
+        if target.pid:
+            found = (
+                f"{listen} is free, although process {target.pid} holds the data directory: the node is "
+                "starting, or listens on another address"
+            )
+            return warning(
+                PORT, found, "Check the node's log, and restart it if the configuration has changed"
+            )
+        return _check_free_port(target, PORT, listen, "node.listen")
     if error.errno != errno.EADDRINUSE:
-        return _unusable(PORT, listen, "node.listen", error)
-    if subject.pid and isinstance(answer, ProbeFailure) and answer.is_new:
-        return ok(PORT, f"{listen} is this node's, which serves nothing yet")
-    return judge_holder(subject.config, answer, holder_of_port(listen))
+        return _bind_problem(PORT, listen, "node.listen", error)
+    if target.pid and isinstance(answer, ProbeFailure) and answer.is_new:
+        return ok(PORT, f"{listen} is in use by this node, which has not joined a cluster yet")
+    return judge_holder(target.config, answer, holder_of_port(listen))
 
 
 def judge_holder(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
-    """Who has the node's port, from what is said there; `process` may name who listens."""
+    """Return the finding for a port that is in use. `process` describes the listener, if known."""
     listen = config.node.listen
     by = f" by {process}" if process else ""
     advice = (
-        "Stop it, or give this node another port, if no cluster knows it yet (node.listen, cluster.members)"
+        "Stop that process. If this node has not joined a cluster yet, you can instead change its port "
+        "(node.listen, cluster.members)"
     )
     if isinstance(answer, ProbeFailure) and answer.advice:
-        return problem(PORT, f"{listen} is taken{by}, and {answer.reason}", answer.advice)
+        return problem(PORT, f"{listen} is in use{by}, and {answer.reason}", answer.advice)
     if isinstance(answer, ProbeFailure):
-        return problem(PORT, f"{listen} is taken{by}, and no kvnode answers there: {answer.reason}", advice)
+        return problem(PORT, f"{listen} is in use{by}, and no kvnode responds there: {answer.reason}", advice)
     if not is_member(config, config.node.name, answer):
         return problem(
-            PORT, f"{listen} is taken{by}: node {answer.name} of cluster {answer.cluster_id}", advice
+            PORT, f"{listen} is in use{by}: node {answer.name} of cluster {answer.cluster_id}", advice
         )
-    return ok(PORT, f"{listen} is this node's: kvnode {answer.version}, up for {_duration(answer.uptime)}")
+    return ok(
+        PORT, f"{listen} is in use by this node: kvnode {answer.version}, up for {_duration(answer.uptime)}"
+    )
 
 
-async def _check_metrics_port(subject: Target) -> Finding:
-    listen = subject.config.metrics.listen
+async def _check_metrics_port(target: Target) -> Finding:
+    listen = target.config.metrics.listen
     if listen.endswith(":0"):
-        return ok(METRICS_PORT, f"{listen}: any that is free; the log says which")
+        return ok(METRICS_PORT, f"{listen}: the node picks a free port and logs it")
     error = bind(listen)
     if error is None:
-        return _free(subject, METRICS_PORT, listen, "metrics.listen")
+        return _check_free_port(target, METRICS_PORT, listen, "metrics.listen")
     if error.errno != errno.EADDRINUSE:
-        return _unusable(METRICS_PORT, listen, "metrics.listen", error)
+        return _bind_problem(METRICS_PORT, listen, "metrics.listen", error)
     found = await metrics_of(reachable(listen))
-    if found == subject.config.node.name:
-        return ok(METRICS_PORT, f"{listen} is this node's")
+    if found == target.config.node.name:
+        return ok(METRICS_PORT, f"{listen} is in use by this node")
     process = holder_of_port(listen)
-    who = f" by node {found}" if found else f" by {process}" if process else " by somebody else"
-    return problem(METRICS_PORT, f"{listen} is taken{who}", "Stop it, or set metrics.listen to another port")
+    user = f"node {found}" if found else process or "another process"
+    return problem(
+        METRICS_PORT, f"{listen} is in use by {user}", "Stop it, or set metrics.listen to another port"
+    )
 
 
-def _free(subject: Target, name: str, listen: str, setting: str) -> Finding:
+def _check_free_port(target: Target, name: str, listen: str, setting: str) -> Finding:
     port = int(listen.rpartition(":")[2])
     lowest = _lowest_unprivileged()
-    if port < lowest and subject.uid != 0:
-        found = f"{listen} is free, but below {lowest}: only root may listen there, and the node runs as {subject.user}"
+    if port < lowest and target.uid != 0:
+        found = (
+            f"{listen} is free, but below {lowest}: only root may listen there, and the node runs as "
+            f"{target.user}"
+        )
         return problem(
-            name, found, f"Set {setting} to a port from {lowest} on, or give the unit CAP_NET_BIND_SERVICE"
+            name, found, f"Set {setting} to port {lowest} or higher, or give the unit CAP_NET_BIND_SERVICE"
         )
     return ok(name, f"{listen} is free")
 
 
-def _unusable(name: str, listen: str, setting: str, error: OSError) -> Finding:
+def _bind_problem(name: str, listen: str, setting: str, error: OSError) -> Finding:
     if error.errno == errno.EADDRNOTAVAIL:
-        found = f"{listen} is not an address of this host, now"
+        found = f"{listen} is not currently an address of this host"
         return problem(name, found, f"Correct {setting}, or bring the network up before the node")
     return problem(name, f"cannot listen on {listen}: {error.strerror or error}", f"Correct {setting}")
 
 
 def bind(listen: str) -> OSError | None:
-    """What keeps a node from listening there; None: nothing."""
+    """Try to bind the address. Return the error, or None on success."""
     try:
         for sock in addresses.listen(addresses.parse(as_target(listen)), reuse_port=False):
             sock.close()
@@ -120,13 +133,13 @@ def bind(listen: str) -> OSError | None:
 
 
 def reachable(listen: str) -> str:
-    """Where a listener of this host is reached from this host."""
+    """Return an address at which this host can reach `listen`, with loopback in place of a wildcard."""
     host, _, port = listen.rpartition(":")
     return f"{ {'0.0.0.0': '127.0.0.1', '[::]': '[::1]'}.get(host, host) }:{port}"
 
 
 async def metrics_of(address: str) -> str:
-    """The name of the node whose metrics are served at "host:port"; empty: no node's."""
+    """Return the name of the node that serves metrics at "host:port", or "" if no node does."""
     host, _, port = address.rpartition(":")
     try:
         async with asyncio.timeout(METRICS_MAX):
@@ -143,7 +156,10 @@ async def metrics_of(address: str) -> str:
 
 
 def holder_of_port(listen: str, proc: Path = Path("/proc")) -> str:
-    """Who listens on the port, as "process 17 (nginx)"; empty where this user may not know."""
+    """Describe the process that listens on the port, such as "process 17 (nginx)".
+
+    Return "" if it is unknown.
+    """
     wanted = {
         f"socket:[{inode}]" for name in ("tcp", "tcp6") for inode in _listening(proc / "net" / name, listen)
     }
@@ -157,7 +173,7 @@ def holder_of_port(listen: str, proc: Path = Path("/proc")) -> str:
 
 
 def _listening(table: Path, listen: str) -> Iterator[str]:
-    """Inodes of the sockets in a table of the kernel that keep others from listening there."""
+    """Yield the inodes of the listening sockets in a /proc/net table that conflict with `listen`."""
     host, _, port = listen.rpartition(":")
     try:
         lines = table.read_text().splitlines()[1:]
@@ -166,7 +182,7 @@ def _listening(table: Path, listen: str) -> Iterator[str]:
     for words in (line.split() for line in lines):
         address, _, number = words[1].rpartition(":")
         if (
-            words[3] == _LISTENS
+            words[3] == _TCP_LISTEN
             and int(number, 16) == int(port)
             and _overlap(host.strip("[]"), decode_address(address))
         ):
@@ -174,7 +190,7 @@ def _listening(table: Path, listen: str) -> Iterator[str]:
 
 
 def decode_address(text: str) -> str:
-    """An address from the kernel's table: words of 32 bits, each in this host's order of bytes."""
+    """Decode an address from /proc/net/tcp or tcp6, which consists of 32-bit words in host byte order."""
     words = (int(text[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(text), 8))
     return socket.inet_ntop(
         socket.AF_INET if len(text) == 8 else socket.AF_INET6, b"".join(words)
@@ -182,7 +198,7 @@ def decode_address(text: str) -> str:
 
 
 def _overlap(wanted: str, held: str) -> bool:
-    """Whether one listener is in the way of the other; a name may be any address."""
+    """Return True if the two listen addresses conflict. A host name is assumed to match any address."""
     is_name = not re.fullmatch(r"[0-9.]+|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*", wanted)
     return is_name or wanted == held or bool({wanted, held} & {"0.0.0.0", "::"})
 

@@ -1,6 +1,6 @@
-"""The checks of `kvnode config check` that look at this host: what would make `kvnode run` refuse to start.
+"""The host checks of `kvnode config check`, which find what would keep `kvnode run` from starting.
 
-They create nothing and contact no other node, and they may run beside a running node.
+They create nothing and contact no other node, so they are safe to run next to a running node.
 """
 
 from __future__ import annotations
@@ -21,21 +21,22 @@ from kvnode.storage.directory import obstacle
 
 
 def check_host(config: Config, *, with_certificates: bool) -> None:
-    """Check the certificates, the listen addresses, the data directory and the file for spans.
+    """Check the certificates, the listen addresses, the data directory and the span file.
 
     Args:
         config: A valid configuration.
-        with_certificates: Whether to load `security.credentials`.
+        with_certificates: If true, load `security.credentials`.
 
     Raises:
-        ConfigError: With one sentence for each reason why the node would not start.
+        ConfigError: The node would not start. The error has one message for each reason.
     """
-    # Root checks on behalf of the service, which runs as the owner of the data directory. Other users check for themselves.
-    subject = look(config, "", uid=os.geteuid() or None)
+    # Root checks on behalf of the service, which runs as the owner of the data directory. Other users check
+    # for themselves.
+    target = look(config, "", uid=os.geteuid() or None)
     problems = [
-        *_data_directory_problems(subject),
-        *_address_problems(subject),
-        *_span_file_problems(subject),
+        *_data_directory_problems(target),
+        *_address_problems(target),
+        *_span_file_problems(target),
     ]
     if with_certificates:
         try:
@@ -46,43 +47,44 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
         raise ConfigError(problems)
 
 
-def _data_directory_problems(subject: Target) -> Iterator[str]:
-    path = subject.path
+def _data_directory_problems(target: Target) -> Iterator[str]:
+    path = target.path
     if not os.path.lexists(path):
         parent = existing(path)
         if not _is_writable_directory(parent):
             yield (
-                f"the data directory {path} cannot be created: {parent} is not a directory that this user may write to; "
-                "create the data directory, or correct node.data_dir"
+                f"the data directory {path} cannot be created: {parent} is not a directory that this user "
+                "may write to; create the data directory, or correct node.data_dir"
             )
-    elif problem := as_user(subject.uid, lambda: obstacle(path)):
+    elif problem := as_user(target.uid, lambda: obstacle(path)):
         yield problem
     else:
-        for finding in check_contents(subject, is_running=bool(subject.pid)):
-            if finding.level is Severity.PROBLEM:
+        for finding in check_contents(target, is_running=bool(target.pid)):
+            if finding.severity is Severity.PROBLEM:
                 yield f"{finding.found}. {finding.advice}"
 
 
-def _address_problems(subject: Target) -> Iterator[str]:
-    config = subject.config
+def _address_problems(target: Target) -> Iterator[str]:
+    config = target.config
     for setting, address in (("node.listen", config.node.listen), ("metrics.listen", config.metrics.listen)):
         error = bind(address) if address else None
         # A node that holds the data directory is expected to hold its ports too.
-        if error is not None and not (error.errno == errno.EADDRINUSE and subject.pid):
+        if error is not None and not (error.errno == errno.EADDRINUSE and target.pid):
             yield str(cannot_listen(address, setting, error))
 
 
-def _span_file_problems(subject: Target) -> Iterator[str]:
-    if not subject.config.tracing.file:
+def _span_file_problems(target: Target) -> Iterator[str]:
+    if not target.config.tracing.file:
         return
-    file = os.path.abspath(subject.config.tracing.file)
+    file = os.path.abspath(target.config.tracing.file)
     directory = os.path.dirname(file)
     if os.path.exists(file):
         is_writable = not os.path.isdir(file) and os.access(file, os.W_OK)
     elif os.path.exists(directory):
         is_writable = _is_writable_directory(directory)
-    else:  # The node creates its data directory, and the directories above it, before it opens the file.
-        is_writable = os.path.commonpath([directory, subject.path]) == directory
+    else:
+        # The node creates its data directory and that directory's ancestors before it opens the file.
+        is_writable = os.path.commonpath([directory, target.path]) == directory
     if not is_writable:
         yield f"cannot write spans to {file}: create its directory, make it writable, or correct tracing.file"
 

@@ -1,7 +1,6 @@
-"""Asks one address who is there: by name, by TCP, by gRPC; within a bound.
+"""Probes an address for a running kvnode: DNS lookup, TCP connection, then gRPC, all within a timeout.
 
-Owns the order of the steps, so that a failure names the step it happened at. Never changes anything, and retries nothing: a
-doctor wants the first answer.
+A failure names the step at which it occurred. The probe never retries, so that it does not hide a problem.
 """
 
 from __future__ import annotations
@@ -23,13 +22,13 @@ from kvnode.grpc_status import from_rpc_error
 from kvnode.protocol.placement.cluster_map import REMOVE, node_of
 from kvnode.types import Seconds
 
-ASK_MAX: Seconds = 2.0
+PROBE_TIMEOUT: Seconds = 2.0
 NEXT_ADDRESS_AFTER: Seconds = 0.15
-"""When a name's next address is tried, if the one before says nothing; as nodes and clients do."""
+"""The delay before trying a host name's next address (Happy Eyeballs). Nodes and clients do the same."""
 TEXT_MAX = 64
-"""Of what a stranger says of itself."""
-WORDS_MAX = 200
-"""Of an error."""
+"""The maximum length of a name, address or version from the probed server, which is untrusted."""
+ERROR_TEXT_MAX = 200
+"""The maximum length of an error message from the probed server."""
 REPORT_MAX = 1_000
 OPTIONS = [
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
@@ -38,81 +37,84 @@ OPTIONS = [
 
 
 class ProbeResult(NamedTuple):
-    """What a kvnode says about itself."""
+    """The information that a probed node reports about itself and its cluster."""
 
     cluster_id: str
     name: str
-    """As its configuration has it, whichever data directory of that name it is."""
+    """The node's configured name, without the number of its data directory."""
     version: str
     members: dict[str, str]
-    """Name and "host:port" of each node that is one, or is invited, as the cluster knows them."""
+    """The "host:port" of each member and each invited node by name, according to the cluster map."""
     shards: int
     uptime: Seconds
     round_trip: Seconds
-    """Of a small call on an open connection."""
+    """The duration of a small call on an open connection."""
     clock_ahead: Seconds
-    """Of its wall clock to ours, wrong by half a round trip at most."""
+    """The lead of the node's wall clock over this host's, accurate to half a round trip."""
     invited: frozenset[str] = frozenset()
-    """Members that have not come yet: any empty data directory may be theirs."""
+    """The members that have not joined yet. They may start with an empty data directory."""
     unreachable: tuple[tuple[str, str], ...] = ()
-    """Name and "host:port" of the nodes that call this one but cannot be called by it."""
+    """The name and "host:port" of each node that can reach the probed node but is unreachable from it."""
     split_restore: str = ""
-    """The node's report that another cluster has the same id, with the repair."""
+    """The node's report that another cluster has the same id, with repair advice. Normally empty."""
 
 
 class ProbeFailure(NamedTuple):
-    """Why there is no answer. `is_refused`: the host is there, and nothing listens; `is_other`: something else does;
-    `is_new`: a kvnode does, and belongs to no cluster yet. `advice` is set if TLS or the node rejected the credentials."""
+    """The reason why a probe did not reach a cluster member."""
 
     reason: str
     is_refused: bool = False
+    """True if the host is reachable but nothing listens on the port."""
     is_other: bool = False
+    """True if the connection succeeded but no kvnode responded."""
     is_new: bool = False
+    """True if a kvnode responded that has not joined a cluster yet."""
     advice: str = ""
+    """The fix, if TLS failed or the node rejected the credentials."""
 
 
 async def ask(
     address: str, transport: str, wall: Callable[[], Seconds] = time.time, credentials: Credentials = PLAIN
 ) -> ProbeResult | ProbeFailure:
-    """Who is at "host:port"."""
+    """Probe "host:port", and return the node's report or the reason for the failure."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
     step = f"the name {host} does not resolve"
     try:
-        async with asyncio.timeout(ASK_MAX):
+        async with asyncio.timeout(PROBE_TIMEOUT):
             await asyncio.get_running_loop().getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
             step = "no connection"
             _, writer = await asyncio.open_connection(
                 host, int(port), happy_eyeballs_delay=NEXT_ADDRESS_AFTER
             )
             writer.close()
-            step = "connected, but nothing of kvnode answers" + " with TLS and the same authority" * bool(
-                credentials.authorities
-            )
-            return await _ask_node(address, transport, wall, credentials)
+            step = "connected, but got no kvnode response"
+            if credentials.authorities:
+                step += " over TLS with the same CA"
+            return await _query_node(address, transport, wall, credentials)
     except TimeoutError:
-        return ProbeFailure(f"{step} within {ASK_MAX:.0f} s", is_other=step.startswith("connected"))
+        return ProbeFailure(f"{step} within {PROBE_TIMEOUT:.0f} s", is_other=step.startswith("connected"))
     except ConnectionRefusedError:
-        return ProbeFailure("refuses connections: nothing listens there", is_refused=True)
+        return ProbeFailure("connection refused: nothing listens there", is_refused=True)
     except grpc.RpcError as error:
         refusal = from_rpc_error(error)
         if isinstance(refusal, NotAMember):
-            return ProbeFailure(refusal.message[:WORDS_MAX], is_new=True)
+            return ProbeFailure(refusal.message[:ERROR_TEXT_MAX], is_new=True)
         if isinstance(refusal, PermissionDenied | Unauthenticated):
             advice = "Check security.credentials, and run the doctor as a user who can read that directory"
             return ProbeFailure(
-                f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice
+                f"a kvnode responds, but denies access: {refusal.message[:ERROR_TEXT_MAX]}", advice=advice
             )
         if refusal is None and (problem := explain_tls_failure(error.details() or "", credentials)):
             return ProbeFailure(
                 f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:]
             )
-        return ProbeFailure(f"{step} ({_in_words(error)})", is_other=True)
+        return ProbeFailure(f"{step} ({_describe_rpc_error(error)})", is_other=True)
     except OSError as error:
         return ProbeFailure(f"{step}: {error.strerror or error}")
 
 
-async def _ask_node(
+async def _query_node(
     address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials
 ) -> ProbeResult:
     async with async_channel(transport, address, OPTIONS, credentials) as channel:
@@ -121,20 +123,22 @@ async def _ask_node(
         known: cluster_pb2.NodesResponse = await stub.Nodes(cluster_pb2.NodesRequest())
         status: cluster_pb2.StatusResponse = await stub.Status(cluster_pb2.StatusRequest())
         sent = wall()
-        timed: observability_pb2.LatencyResponse = await stub.Latency(observability_pb2.LatencyRequest())
+        latency: observability_pb2.LatencyResponse = await stub.Latency(observability_pb2.LatencyRequest())
         received = wall()
-    # (Those that only wait to be taken in are on the list, too: they have a data directory, and wait.)
-    members = [one for one in known.nodes if one.plan != REMOVE and not (one.waits_for and one.member.uid)]
+    # The list includes nodes that have a data directory and wait to be added. They are not members yet.
+    members = [
+        node for node in known.nodes if node.plan != REMOVE and not (node.waits_for and node.member.uid)
+    ]
     return ProbeResult(
         topology.cluster_id[:TEXT_MAX],
         node_of(status.node.name)[:TEXT_MAX],
         status.version[:TEXT_MAX],
-        {node_of(one.member.name)[:TEXT_MAX]: one.member.address[:TEXT_MAX] for one in members},
+        {node_of(node.member.name)[:TEXT_MAX]: node.member.address[:TEXT_MAX] for node in members},
         len(topology.shards),
         status.uptime_ms / 1000,
         received - sent,
-        (timed.at_ms + 0.5) / 1000 - (sent + received) / 2,
-        frozenset(node_of(one.member.name)[:TEXT_MAX] for one in members if one.waits_for),
+        (latency.at_ms + 0.5) / 1000 - (sent + received) / 2,
+        frozenset(node_of(node.member.name)[:TEXT_MAX] for node in members if node.waits_for),
         tuple(
             (node_of(name)[:TEXT_MAX], address[:TEXT_MAX])
             for name, address in sorted(status.unreachable_peers.items())
@@ -143,8 +147,8 @@ async def _ask_node(
     )
 
 
-def _in_words(error: grpc.RpcError) -> str:
-    """The status and its details. Those of UNAVAILABLE are the transport's, and say nothing more."""
+def _describe_rpc_error(error: grpc.RpcError) -> str:
+    """Format the status code and details. Omit those of UNAVAILABLE, which come from the transport."""
     code = getattr(error, "code", lambda: None)()
     if not isinstance(code, grpc.StatusCode):
         return "an error"
@@ -152,5 +156,5 @@ def _in_words(error: grpc.RpcError) -> str:
     return (
         code.name
         if code is grpc.StatusCode.UNAVAILABLE or not details
-        else f"{code.name}: {details[:WORDS_MAX]}"
+        else f"{code.name}: {details[:ERROR_TEXT_MAX]}"
     )

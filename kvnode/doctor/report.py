@@ -1,6 +1,6 @@
-"""What the doctor says: lines for people, JSON for programs.
+"""Formats the doctor's findings as a table or as JSON.
 
-Owns both forms. Invariant: what others said of themselves reaches a terminal only with its control characters escaped.
+Findings can contain text from other hosts, so control characters are escaped before they reach a terminal.
 """
 
 from __future__ import annotations
@@ -19,49 +19,47 @@ _COLOURS = {Severity.OK: "32", Severity.WARNING: "33", Severity.PROBLEM: "31", S
 WIDTH_MIN = 60
 
 
-def show(findings: Sequence[Finding], subject: str, output: TextIO) -> None:
-    """Lines for people: how it is, what was looked at, what was found, and below it what to do; a summary last."""
+def show(findings: Sequence[Finding], title: str, output: TextIO) -> None:
+    """Print the findings as a table with a summary line. On a terminal, wrap and colour it."""
     is_terminal = output.isatty()
     width = max(WIDTH_MIN, shutil.get_terminal_size().columns) if is_terminal else 0
-    print(
-        "\n".join(lines(findings, subject, width, is_terminal and "NO_COLOR" not in os.environ)), file=output
-    )
+    print("\n".join(lines(findings, title, width, is_terminal and "NO_COLOR" not in os.environ)), file=output)
 
 
 def lines(
-    findings: Sequence[Finding], subject: str, width: int = 0, is_coloured: bool = False
+    findings: Sequence[Finding], title: str, width: int = 0, is_coloured: bool = False
 ) -> Iterator[str]:
-    """The report, line by line; `width` 0: nothing is wrapped."""
+    """Yield the lines of the table. A `width` of 0 disables wrapping."""
     names = max(len(finding.name) for finding in findings)
-    levels = max(len(level) for level in Severity)
-    indent = " " * (levels + 2 + names + 2)
+    severities = max(len(severity) for severity in Severity)
+    indent = " " * (severities + 2 + names + 2)
     for finding in findings:
-        level = finding.level.ljust(levels)
+        severity = finding.severity.ljust(severities)
         if is_coloured:
-            level = f"\x1b[{_COLOURS[finding.level]}m{level}\x1b[0m"
+            severity = f"\x1b[{_COLOURS[finding.severity]}m{severity}\x1b[0m"
         first, *more = _wrapped(finding.found, width - len(indent) if width else 0)
-        yield f"{level}  {finding.name.ljust(names)}  {first}"
+        yield f"{severity}  {finding.name.ljust(names)}  {first}"
         yield from (indent + line for line in more)
         advice = f"→ {finding.advice}" if finding.advice else ""
         yield from (indent + line for line in _wrapped(advice, width - len(indent) if width else 0) if line)
     yield ""
-    yield summary(findings, subject)
+    yield summary(findings, title)
 
 
-def summary(findings: Sequence[Finding], subject: str) -> str:
-    """One line: "n1: 1 problem, 2 warnings, 12 ok"."""
-    counts = Counter(finding.level for finding in findings)
+def summary(findings: Sequence[Finding], title: str) -> str:
+    """Return the summary line, such as "n1: 1 problem, 2 warnings, 12 ok"."""
+    counts = Counter(finding.severity for finding in findings)
     words = {Severity.PROBLEM: ("problem", "problems"), Severity.WARNING: ("warning", "warnings")}
-    parts = [f"{counts[level]} {forms[counts[level] != 1]}" for level, forms in words.items()]
+    parts = [f"{counts[severity]} {forms[counts[severity] != 1]}" for severity, forms in words.items()]
     parts.append(f"{counts[Severity.OK]} ok")
     if counts[Severity.SKIPPED]:
         parts.append(f"{counts[Severity.SKIPPED]} skipped")
-    return f"{subject}: {', '.join(parts)}"
+    return f"{title}: {', '.join(parts)}"
 
 
 def as_json(findings: Sequence[Finding], **about: str) -> str:
-    """One object: `about`, the counts, and all findings in order."""
-    counts = Counter(finding.level for finding in findings)
+    """Return a JSON object with the fields in `about`, the counts, and all findings in order."""
+    counts = Counter(finding.severity for finding in findings)
     totals = {"problems": counts[Severity.PROBLEM], "warnings": counts[Severity.WARNING]}
     return json.dumps({**about, **totals, "findings": [finding._asdict() for finding in findings]}, indent=2)
 
@@ -72,5 +70,5 @@ def _wrapped(text: str, width: int) -> list[str]:
 
 
 def printable(text: str) -> str:
-    """Control characters as escapes."""
+    """Replace control characters with escape sequences."""
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

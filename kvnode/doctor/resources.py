@@ -1,7 +1,7 @@
-"""What the process may use: open files and memory, against what its limits let it need.
+"""Checks the limit of open files and the available memory against what the node may need.
 
-Owns the formulas. Of a node that runs it reads the process's own limits, of one that does not the limits of whoever asks, which
-a service manager sets for itself: that is said.
+For a running node, the checks read the limits of its process. Otherwise they use the doctor's own limits,
+which may differ from those of the service.
 """
 
 from __future__ import annotations
@@ -22,66 +22,68 @@ from kvnode.routing.shard_map import make_shard_map
 FILES = "open files"
 MEMORY = "memory"
 OWN_FILES = 128
-"""Files of a node besides connections: the log's segments, the store, snapshots, the event loops; with room to spare."""
+"""A generous estimate of the open files other than connections: WAL segments, store, snapshots and event
+loops.
+"""
 PEER_CONNECTIONS = 4
-"""To and from each peer, heartbeats on connections of their own."""
+"""The connections per peer: one in each direction for heartbeats, and one in each for all other traffic."""
 PROCESS_SIZE_BYTES = 128 * MIB
-"""Of a node without data: the interpreter, its libraries, buffers of connections."""
-
-
-# ---- open files -------------------------------------------------------------------------------------------------------
+"""The memory of a node without data: the interpreter, libraries and connection buffers."""
 
 
 def files_needed(config: Config) -> tuple[int, int]:
-    """Descriptors that a node cannot do without, and those with as many clients as it admits."""
+    """Return the file descriptors that a node needs with no clients and with the most clients it admits."""
     least = OWN_FILES + PEER_CONNECTIONS * (len(config.cluster.members) - 1)
     scrapers = limits.METRICS_CONNECTIONS_MAX if config.metrics.listen else 0
     return least, least + kvwire.core.limits.CONNECTIONS_MAX + scrapers
 
 
-def check_files(subject: Target, proc: Path = Path("/proc")) -> list[Finding]:
-    """The limit of open files against what the node may need."""
+def check_files(target: Target, proc: Path = Path("/proc")) -> list[Finding]:
+    """Check the limit of open files against what the node may need."""
     limit = None
-    whose = "in this shell; a service has its own, LimitNOFILE="
-    if subject.pid:
+    scope = "in this shell; a service has its own limit, LimitNOFILE="
+    if target.pid:
         try:
-            limit = soft_limit((proc / str(subject.pid) / "limits").read_text())
-            whose = f"of process {subject.pid}"
+            limit = soft_limit((proc / str(target.pid) / "limits").read_text())
+            scope = f"of process {target.pid}"
         except OSError:
-            whose = f"in this shell; those of process {subject.pid} may not be read by this user"
+            scope = f"in this shell; this user cannot read the limits of process {target.pid}"
     if limit is None:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
-    return [judge_files(limit, whose, *files_needed(subject.config))]
+    return [judge_files(limit, scope, *files_needed(target.config))]
 
 
-def judge_files(limit: int, whose: str, least: int, most: int) -> Finding:
-    """A node that cannot open the next file of its log stops; one that cannot take a connection refuses a client."""
+def judge_files(limit: int, scope: str, least: int, most: int) -> Finding:
+    """Return the finding for a limit of open files. `scope` says where the limit applies.
+
+    Below `least` the node may fail to open a WAL segment and stop. Below `most` it may only reject clients.
+    """
     shown = "unlimited" if limit < 0 else str(limit)
     advice = "Set LimitNOFILE=65536 in the unit, or `ulimit -n 65536` before the node starts"
     if 0 <= limit < least:
-        found = f"at most {shown} ({whose}); the node alone needs {least}, and stops when it cannot open its log's next file"
+        found = (
+            f"at most {shown} ({scope}); the node needs {least} without any clients, and stops if it cannot "
+            "open the next WAL segment"
+        )
         return problem(FILES, found, advice)
     if 0 <= limit < most:
         found = (
-            f"at most {shown} ({whose}); with all the connections that it admits a node has up to {most} open"
+            f"at most {shown} ({scope}); with the maximum number of connections, the node needs up to {most}"
         )
         return warning(FILES, found, advice)
-    return ok(FILES, f"at most {shown} ({whose}), enough for {most}")
+    return ok(FILES, f"at most {shown} ({scope}), enough for {most}")
 
 
 def soft_limit(text: str) -> int:
-    """The soft limit of open files from the text of /proc/PID/limits; -1: none."""
+    """Return the soft limit of open files from the text of /proc/PID/limits, or -1 if it is unlimited."""
     match = re.search(r"^Max open files\s+(\S+)", text, re.MULTILINE)
     if match is None:
-        raise OSError("the kernel's list of limits has no open files")
+        raise OSError("/proc/PID/limits has no entry for open files")
     return -1 if match[1] == "unlimited" else int(match[1])
 
 
-# ---- memory -----------------------------------------------------------------------------------------------------------
-
-
 def memory_needed(config: Config) -> tuple[int, int]:
-    """Bytes for an idle node whose tables are full, and for one whose logs' tails and queues are full, too."""
+    """Return the bytes that a node needs with full memtables, and with full log tails and queues as well."""
     placed = make_shard_map(
         config.cluster.members, config.cluster.shards, config.cluster.replication_factor
     ).replicas
@@ -91,33 +93,33 @@ def memory_needed(config: Config) -> tuple[int, int]:
 
 
 def check_memory(
-    subject: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")
+    target: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")
 ) -> list[Finding]:
-    """What is available, here and in the control group, against what the node may need; what it has already counts, too."""
-    least, most = memory_needed(subject.config)
+    """Check the memory available on the host and in the cgroup. The node's own memory counts as available."""
+    least, most = memory_needed(target.config)
     try:
         available = _available(proc)
-        where = "of this host"
-        own = _resident(proc, subject.pid)
-        for room, group in _rooms(proc, cgroups, subject.pid):
-            if room < available:
-                available = room
-                where = f"of control group {group}"
+        where = "on this host"
+        own = _resident(proc, target.pid)
+        for headroom, group in _cgroup_headroom(proc, cgroups, target.pid):
+            if headroom < available:
+                available = headroom
+                where = f"in control group {group}"
     except (OSError, ValueError) as error:
         return [skipped(MEMORY, f"cannot be read: {error}")]
     return [judge_memory(available + own, where, least, most)]
 
 
 def judge_memory(available: int, where: str, least: int, most: int) -> Finding:
-    """A node that the kernel kills for want of memory loses nothing; its shards' leaders move."""
-    what = f"{size_text(available)} {where} available"
+    """Return the finding for the available memory."""
+    what = f"{size_text(available)} available {where}"
     advice = "Add memory, or lower storage.memtable_size_bytes and the number of shards on this node"
     if available < least:
         return problem(
-            MEMORY, f"{what}; full memory tables alone take the node to {size_text(least)}", advice
+            MEMORY, f"{what}; with full memtables alone, the node needs {size_text(least)}", advice
         )
     if available < most:
-        found = f"{what}; with a lagging follower in every shard a node grows to {size_text(most)}"
+        found = f"{what}; with a lagging follower in every shard, the node grows to {size_text(most)}"
         return warning(MEMORY, found, advice)
     return ok(MEMORY, f"{what}, enough for {size_text(most)}")
 
@@ -136,8 +138,10 @@ def _resident(proc: Path, pid: int) -> int:
     return int(match[1]) * 1024 if match else 0
 
 
-def _rooms(proc: Path, cgroups: Path, pid: int) -> Iterator[tuple[int, str]]:
-    """What each control group above the process (or above this one) leaves; version 2 only."""
+def _cgroup_headroom(proc: Path, cgroups: Path, pid: int) -> Iterator[tuple[int, str]]:
+    """Yield the free bytes and name of each limited cgroup (v2 only) of process `pid`, or of this process if
+    0.
+    """
     lines = (proc / (str(pid) if pid else "self") / "cgroup").read_text().splitlines()
     group = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), "")
     parts = [part for part in group.split("/") if part]
@@ -152,6 +156,6 @@ def _rooms(proc: Path, cgroups: Path, pid: int) -> Iterator[tuple[int, str]]:
 
 
 def _in_use(group: Path) -> int:
-    """What a control group cannot give back: its memory without the pages of files."""
+    """Return the memory of a cgroup that cannot be reclaimed, which is its usage without the page cache."""
     files = re.findall(r"^(?:in)?active_file (\d+)$", (group / "memory.stat").read_text(), re.MULTILINE)
     return int((group / "memory.current").read_text()) - sum(map(int, files))

@@ -1,7 +1,7 @@
-"""Whom the doctor looks at: a configuration, its data directory, the user of the service, and the process that runs already.
+"""Identifies the node that the doctor examines: its data directory, its service user and its process.
 
-Owns how these are found out from the host. Never takes the data directory's lock, not for a moment: a node that starts at that
-moment would find it taken.
+This module never takes the data directory's lock, not even briefly, because a node that started at that
+moment would fail.
 """
 
 from __future__ import annotations
@@ -16,12 +16,20 @@ from kvnode.config.settings import Config
 from kvnode.storage.directory import user_name
 
 SERVICE_USER = "kvnode"
-"""Whom the installed units run nodes as (`systemd/kvnode.sysusers`)."""
+"""The user that the installed systemd units run nodes as (`systemd/kvnode.sysusers`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One node on this host. `uid`: whom it runs as; `pid`: the process that has its data directory, 0 if none has."""
+    """The node that the doctor examines.
+
+    Attributes:
+        config: The node's configuration.
+        config_path: The configuration file, or empty.
+        path: The absolute path of the data directory.
+        uid: The user that the node runs as.
+        pid: The process that holds the data directory's lock, or 0.
+    """
 
     config: Config
     config_path: str
@@ -36,19 +44,19 @@ class Target:
 
     @property
     def is_mine(self) -> bool:
-        """Whether that is the user who asks."""
+        """True if the doctor runs as the same user as the node."""
         return self.uid == os.geteuid()
 
     @property
     def who_may_look(self) -> str:
-        """Advice for one who may not."""
+        """The advice for a check that was skipped for lack of permissions."""
         return "Run the doctor as root" + (f" or as {self.user}" if self.uid else "")
 
 
 def look(
     config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")
 ) -> Target:
-    """What can be known from here. `uid`: the service's user where the caller knows it."""
+    """Find the node's process and, if `uid` is None, the user that it runs as."""
     path = os.path.abspath(config.node.data_dir)
     pid = holder(path, locks)
     if uid is None:
@@ -59,7 +67,9 @@ def look(
 
 
 def holder(path: str, locks: Path = Path("/proc/locks")) -> int:
-    """The process that has the directory's lock (`kvnode.storage.disk.claim`), as the kernel's list says; 0: none known."""
+    """Return the process that holds the directory's lock (`kvnode.storage.disk.claim`), or 0 if none is
+    known.
+    """
     try:
         inode = os.stat(path)
         lines = locks.read_text().splitlines()
@@ -72,14 +82,17 @@ def holder(path: str, locks: Path = Path("/proc/locks")) -> int:
         major, minor, number = words[5].split(":")
         if int(number) != inode.st_ino:
             continue
-        # (Some file systems, as Btrfs, show another device to stat than to the kernel's list.)
+        # Some file systems, such as Btrfs, report different devices in stat and in /proc/locks.
         if os.makedev(int(major, 16), int(minor, 16)) == inode.st_dev or _has_open(int(words[4]), path):
             return int(words[4])
     return 0
 
 
 def as_user(uid: int, act: Callable[[], str]) -> str | None:
-    """What `act` answers when `uid` does it; None where this process may not find out. No threads may run yet."""
+    """Return the result of calling `act` as user `uid`, or None if this process cannot switch to that user.
+
+    This may fork, so call it before starting threads.
+    """
     if uid == os.geteuid():
         return act()
     if os.geteuid() != 0:
@@ -91,20 +104,21 @@ def as_user(uid: int, act: Callable[[], str]) -> str | None:
             _become(uid)
             os.write(writing, act().encode())
         except Exception as error:
-            os.write(writing, f"this could not be found out: {error}".encode())
+            os.write(writing, f"the check failed: {error}".encode())
         finally:
             os._exit(0)
     os.close(writing)
-    with open(reading, encoding="utf-8") as answer:
-        said = answer.read()
+    with open(reading, encoding="utf-8") as pipe:
+        result = pipe.read()
     os.waitpid(child, 0)
-    return said
+    return result
 
 
 def _become(uid: int) -> None:
     try:
         entry = pwd.getpwuid(uid)
-        gid, groups = entry.pw_gid, os.getgrouplist(entry.pw_name, entry.pw_gid)
+        gid = entry.pw_gid
+        groups = os.getgrouplist(entry.pw_name, entry.pw_gid)
     except KeyError:
         gid = uid
         groups = []
@@ -114,7 +128,7 @@ def _become(uid: int) -> None:
 
 
 def _expected_uid() -> int:
-    """Who will run the node, before there is a trace of it: for root the service's user, if there is one."""
+    """Guess the user of a node that has never run: the service user for root, or else the current user."""
     try:
         return pwd.getpwnam(SERVICE_USER).pw_uid if os.geteuid() == 0 else os.geteuid()
     except KeyError:

@@ -1,4 +1,4 @@
-"""Rules for a new generation of a cluster, which `kvnode restore` and `kvnode recover` begin after data was lost.
+"""Rules for a new generation of a cluster, which `kvnode restore` and `kvnode force-new-cluster` begin after data was lost.
 
 The lost generation went on after the last moment of which the new one knows. It gave out revisions, and it may have taken
 rights away. The new generation must not repeat those revisions or grant those rights again (invariants 25 and 27).

@@ -104,7 +104,7 @@ class ReplicaManager:
             election_timeout_max=election.timeout_ms_max / 1000,
             rebalance_after=election.rebalance_after_ms / 1000,
             leader_lease=election.leader_lease,
-            clock_drift_max=election.clock_drift_max,
+            clock_drift_max=self._config.clock.drift_max,
         )
         replica = self.replicas[shard] = self.stored[shard] = Replica(
             shard=shard,

@@ -1,4 +1,4 @@
-"""A cluster that has lost the majority of its disks goes on from one node that has the data: `kvnode recover`.
+"""A cluster that has lost the majority of its disks goes on from one node that has the data: `kvnode force-new-cluster`.
 
 This gives up what Raft guarantees, and so only a person may do it, on a node that does not run. Everything that the node's logs
 hold is taken for committed; it becomes the only voter of every shard, and the cluster gets another `history`, so that the lost

@@ -50,7 +50,7 @@ class CertificateReloader:
     def for_peers(self) -> Credentials:
         """With which this node calls others."""
         tls = self._guard.tls
-        return PLAIN if tls is None or self._guard.settings.plain == "use" else tls.for_peers
+        return PLAIN if tls is None or self._guard.settings.tls_mode == "allow" else tls.for_peers
 
     def configure(self, config: Config) -> None:
         """Takes `security`, and the files that it names. Raises `ConfigError`."""

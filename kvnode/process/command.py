@@ -1,7 +1,7 @@
-"""The `kvnode` command: arguments -> configuration -> node.
+"""Parses the `kvnode` command line, loads the configuration and runs the subcommand.
 
-Owns the command line. Exit codes: 0 done, 1 the configuration cannot be used, or the doctor found problems, 2 the command line
-is wrong; `run` ends with `kvnode.process.exit_codes`'. Never decides what runs: that is `kvnode.node`.
+The exit code is 0 on success, 1 if the configuration is invalid or the doctor found problems, and 2 for a
+usage error. `run` and the commands that change data use the codes in `kvnode.process.exit_codes`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from kvnode.process.exit_codes import UNUSABLE_CONFIG
 _SETTING = re.compile(r"--([A-Za-z_][A-Za-z0-9_-]*\.[A-Za-z0-9_.-]+)(?:=(.*))?", re.DOTALL)
 
 _EPILOG = """
-Settings: preset < TOML file (--config) < credentials (systemd's LoadCredential=section.field:FILE)
-< environment KVNODE_SECTION__FIELD < flags --section.field VALUE.
-`kvnode config dump --preset local` lists them all.
+Settings are read from these sources, and later ones override earlier ones: the preset, the TOML file
+(--config), systemd credentials (LoadCredential=section.field:FILE), environment variables
+(KVNODE_SECTION__FIELD) and flags (--section.field VALUE).
+`kvnode config dump --preset local` lists all settings.
 """
 
 
@@ -63,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for problem in error.problems:
             print(f"{priority('error') if is_journal(sys.stderr) else ''}kvnode: {problem}", file=sys.stderr)
         return UNUSABLE_CONFIG if given[:1] == ["run"] else 1
-    if options.command == "recover":
+    if options.command == "force-new-cluster":
         from kvnode.process.recover import recover
 
         return recover(config, options.yes, options.trust_users)
@@ -74,13 +75,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         find_peers = running_peers if options.on_every_node else None
         with interruptible():
-            return restore(config, options.file, options.serve_alone, options.trust_users, find_peers)
+            return restore(
+                config, options.file, options.allow_underreplicated, options.trust_users, find_peers
+            )
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":
         members = f"{len(config.cluster.members)} member{'s' if len(config.cluster.members) > 1 else ''}"
         print(
-            f"ok: node {config.node.name} of cluster {config.cluster.id}, {members}, {config.cluster.shards} shards"
+            f"ok: node {config.node.name} of cluster {config.cluster.id}, {members}, "
+            f"{config.cluster.shards} shards"
         )
     elif options.output == "json":
         names = [f"{section}.{name}" for section, values in config.model_dump().items() for name in values]
@@ -95,9 +99,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _load_server() -> Callable[[Config, Callable[[], Config]], None]:
-    """The server's code, loaded only to run it: `config` and `version` answer without. Quickly: others wait for this node."""
-    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]  # structlog would load it, for tracebacks that none reads here
-    gc.disable()  # What is loaded stays, so that there is no garbage to be looked for.
+    """Import the server and return `run_node`. Deferring the import lets other commands start quickly."""
+    # structlog would import rich, which is slow to load, for tracebacks that the server does not use.
+    sys.modules.setdefault("rich", None)  # type: ignore[arg-type]
+    gc.disable()  # Imports create almost no garbage, so collecting would only delay the start.
     from kvnode.process.daemon import run_node
 
     gc.enable()
@@ -105,18 +110,25 @@ def _load_server() -> Callable[[Config, Callable[[], Config]], None]:
 
 
 def split_settings(arguments: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """Separate `--section.field VALUE` and `--section.field=VALUE` from everything else. Raises ConfigError."""
+    """Return the other arguments, and the values of `--section.field VALUE` and `--section.field=VALUE`
+    flags.
+
+    Raises:
+        ConfigError: A flag has no value.
+    """
     rest: list[str] = []
     flags: dict[str, str] = {}
-    waiting = iter(arguments)
-    for argument in waiting:
+    remaining = iter(arguments)
+    for argument in remaining:
         match = _SETTING.fullmatch(argument)
         if not match:
             rest.append(argument)
             continue
         section, _, field = match[1].partition(".")
-        path = f"{section.replace('-', '_')}.{field if field.startswith('members.') else field.replace('-', '_')}"
-        value = match[2] if match[2] is not None else next(waiting, None)
+        if not field.startswith("members."):  # Node names may contain hyphens.
+            field = field.replace("-", "_")
+        path = f"{section.replace('-', '_')}.{field}"
+        value = match[2] if match[2] is not None else next(remaining, None)
         if value is None:
             raise ConfigError([f"{path}: a value is missing after --{match[1]}"])
         flags[path] = value
@@ -131,7 +143,7 @@ def _uid(user: str) -> int:
 
 
 class _Parser(argparse.ArgumentParser):
-    """An argument parser whose errors do not repeat passwords."""
+    """An argument parser that redacts passwords from its error messages."""
 
     def error(self, message: str) -> NoReturn:
         super().error(redact_message(message))
@@ -139,72 +151,106 @@ class _Parser(argparse.ArgumentParser):
 
 def _parser() -> argparse.ArgumentParser:
     source = _Parser(add_help=False)
-    source.add_argument("--config", metavar="FILE", help="TOML file with the settings")
+    source.add_argument("--config", metavar="FILE", help="read the settings from this TOML file")
     source.add_argument(
-        "--preset", default="", choices=["", *PRESETS], metavar="NAME", help=f"one of: {', '.join(PRESETS)}"
+        "--preset",
+        default="",
+        choices=["", *PRESETS],
+        metavar="NAME",
+        help=f"start from a preset group of settings: {', '.join(PRESETS)}",
     )
     parser = _Parser(
-        "kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG
+        "kvnode", description="Run and maintain a node of a replicated key-value store.", epilog=_EPILOG
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     commands.add_parser("run", parents=[source], epilog=_EPILOG, help="run this node until SIGTERM")
-    recover = commands.add_parser(
-        "recover", parents=[source], epilog=_EPILOG, help="go on alone when most disks are lost for good"
+    force = commands.add_parser(
+        "force-new-cluster",
+        parents=[source],
+        epilog=_EPILOG,
+        help="make this node a one-node cluster after a majority of disks is permanently lost",
     )
-    recover.add_argument(
-        "--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what would be lost"
+    force.add_argument(
+        "--yes",
+        default="",
+        metavar="CLUSTER_ID",
+        help="confirm with the cluster id; without it, only report what would be lost",
     )
     restore = commands.add_parser(
-        "restore", parents=[source], epilog=_EPILOG, help="make a new cluster of a backup, on one node"
+        "restore",
+        parents=[source],
+        epilog=_EPILOG,
+        help="create a new cluster from a backup (run on one node)",
     )
     restore.add_argument(
-        "file", metavar="FILE", help="of kvctl backup or kvnode salvage; - is standard input"
+        "file", metavar="FILE", help="a backup from kvctl backup or kvnode salvage, or - for standard input"
     )
     restore.add_argument(
-        "--serve-alone", action="store_true", help="take writes before the other nodes have their copies"
+        "--allow-underreplicated",
+        action="store_true",
+        help="accept writes before the data has been replicated to the other nodes",
     )
     restore.add_argument(
         "--on-every-node",
         action="store_true",
-        help="for a script that all nodes run: restore only on the first member by name, and only into an empty directory",
+        help=(
+            "for a script that runs on all nodes: restore only on the first member by name, and only if "
+            "its data directory is empty"
+        ),
     )
-    for parser_of_command in (recover, restore):
-        parser_of_command.add_argument(
+    for command in (force, restore):
+        command.add_argument(
             "--trust-users",
             action="store_true",
-            help="do not suspend users: you are sure that none was deleted or restricted in the time that is lost",
+            help=(
+                "do not suspend users; use this only if no user was deleted or restricted in the lost period"
+            ),
         )
     salvage = commands.add_parser(
-        "salvage", help="write a backup to standard output, from the data directories that are left"
+        "salvage", help="build a backup from surviving data directories and write it to standard output"
     )
     salvage.add_argument(
-        "directories", nargs="+", metavar="DIR", help="of nodes that do not run; they are only read"
+        "directories",
+        nargs="+",
+        metavar="DIR",
+        help="the data directory of a stopped node; it is not modified",
     )
     salvage.add_argument(
-        "--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost"
+        "--yes",
+        default="",
+        metavar="CLUSTER_ID",
+        help="confirm with the cluster id; without it, only report what may be lost",
     )
     config = commands.add_parser("config", help="check or print the settings")
     actions = config.add_subparsers(dest="action", required=True, metavar="ACTION")
     check = actions.add_parser(
-        "check", parents=[source], epilog=_EPILOG, help="say whether the node can start on this host"
+        "check", parents=[source], epilog=_EPILOG, help="check that the node can start on this host"
     )
     check.add_argument(
-        "--settings-only", action="store_true", help="do not look at this host's files and addresses"
+        "--settings-only", action="store_true", help="do not check this host's files and addresses"
     )
     check.add_argument(
-        "--without-credentials", action="store_true", help="leave out systemd's: only the node may read them"
+        "--without-credentials",
+        action="store_true",
+        help="skip systemd credentials, which only the node itself may read",
     )
     dump = actions.add_parser(
-        "dump", parents=[source], epilog=_EPILOG, help="print all settings and where each came from"
+        "dump", parents=[source], epilog=_EPILOG, help="print all settings with the source of each value"
     )
     dump.add_argument(
         "-o", "--output", choices=["toml", "json"], default="toml", help="format (default: toml)"
     )
     doctor = commands.add_parser(
-        "doctor", parents=[source], epilog=_EPILOG, help="look for what is wrong, or will be"
+        "doctor",
+        parents=[source],
+        epilog=_EPILOG,
+        help="check the configuration, host, data and peers for problems",
     )
     doctor.add_argument(
-        "--user", type=_uid, metavar="USER", help="who the node runs as (default: who has its data directory)"
+        "--user",
+        type=_uid,
+        metavar="USER",
+        help="the user that the node runs as (default: the owner of the data directory)",
     )
     doctor.add_argument(
         "-o", "--output", choices=["table", "json"], default="table", help="format (default: table)"

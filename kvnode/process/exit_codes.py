@@ -1,6 +1,6 @@
-"""How `kvnode run` ends: the codes of sysexits(3), so that a service manager knows what starting again can cure.
+"""The exit codes of `kvnode`. They follow sysexits(3), so that systemd can tell whether a restart may help.
 
-Owns their meaning. The unit file's RestartPreventExitStatus lists those that need a person first.
+RestartPreventExitStatus in the unit file lists the codes that need an operator's attention.
 """
 
 from __future__ import annotations
@@ -10,20 +10,24 @@ from kvnode.storage.disk import DiskFailed
 
 OK = 0
 FAILED = 1
-"""Something that may be over when it is started again: a bug's trigger, a port or a directory that is in use."""
+"""A failure that a restart may fix, such as a bug or a port or directory that is in use."""
 USAGE = 2
-"""The command line is wrong."""
+"""The command line is invalid."""
 UNUSABLE_DATA = 65
-"""EX_DATAERR: the data directory is damaged, of another node or cluster, of a format that this release does not know, or not
-this user's to write."""
+"""EX_DATAERR: the data directory is corrupt, belongs to another node or cluster, has an unsupported format,
+or is not writable by this user.
+"""
 DISK_FAILED = 74
-"""EX_IOERR: a write or a sync failed. What the disk holds is unknown: it must be looked after before it is used again."""
+"""EX_IOERR: a write or fsync failed.
+
+The state of the disk is unknown, so check it before restarting the node.
+"""
 UNUSABLE_CONFIG = 78
-"""EX_CONFIG: the configuration cannot be used."""
+"""EX_CONFIG: the configuration is invalid."""
 
 
 def exit_code(error: BaseException) -> int:
-    """The code for what ended a node."""
+    """Return the exit code for the error that stopped the node."""
     if isinstance(error, Corrupt | UnusableDirectory | WrongCluster):
         return UNUSABLE_DATA
     return DISK_FAILED if isinstance(error, DiskFailed) else FAILED

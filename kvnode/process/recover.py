@@ -1,4 +1,8 @@
-"""`kvnode recover`: tells what going on alone would cost, and does it when the cluster's id is typed."""
+"""The `kvnode force-new-cluster` command, which turns a surviving node into a one-node cluster.
+
+It reports what would be lost, and changes the data directory only if the operator confirms with the cluster
+id.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,9 @@ from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 
 LOST_LOCKS = (
-    "A lock or lease that was taken in the lost time is unknown here, and its holder may count on it until its TTL ends. To "
-    "rule out a second holder, wait for the longest TTL in use between stopping the old nodes and starting this one."
+    "Locks and leases acquired in the lost period are unknown here, but their holders may rely on them "
+    "until their TTL expires. To rule out a second holder, stop the old nodes and wait for the longest TTL "
+    "in use before you start this node."
 )
 
 
@@ -28,38 +33,42 @@ def access_advice(rules: AccessRules) -> str:
     """Return what an operator must do about the access rules of a new generation."""
     if any(user.suspended for user in rules.users):
         return (
-            "Tokens are gone, and users' certificates are suspended, since rights may have been taken away in the lost time. "
-            "As admin: kvctl user list, kvctl user resume, kvctl token new."
+            "All tokens are revoked and users' certificates are suspended, because permissions may have "
+            "been withdrawn in the lost period. As admin, run: kvctl user list, kvctl user resume, kvctl "
+            "token new."
         )
-    return "Tokens are gone, since revoked ones would be valid again: kvctl token new."
+    return (
+        "All tokens are revoked, because those revoked in the lost period would otherwise be valid again. "
+        "Create new ones with: kvctl token new."
+    )
 
 
 def recover(config: Config, confirmed: str, trust_users: bool) -> int:
-    """Run the command and return its exit code. `confirmed` is the cluster's id as the operator typed it."""
+    """Run the command and return its exit code. `confirmed` is the cluster id passed to --yes."""
     directory = Path(config.node.data_dir)
     if not directory.exists():
-        print(f"kvnode: there is no data directory {directory}", file=sys.stderr)
+        print(f"kvnode: the data directory {directory} does not exist", file=sys.stderr)
         return UNUSABLE_DATA
     try:
         take(directory)
         disk = RealDisk(directory, config.storage.quota_bytes, 0)
         store = LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)
-        log = Wal(disk, config.storage.segment_size_bytes)
-        survivor = examine(log, store, str(directory))
-        print(_price(survivor, trust_users))
+        wal = Wal(disk, config.storage.segment_size_bytes)
+        survivor = examine(wal, store, str(directory))
+        print(_describe_losses(survivor, trust_users))
         if survivor.missing:
             return FAILED
         if confirmed != survivor.cluster_id:
-            print(f"Nothing was changed. To do it: kvnode recover … --yes {survivor.cluster_id}")
+            print(f"Nothing was changed. To proceed: kvnode force-new-cluster … --yes {survivor.cluster_id}")
             return USAGE if confirmed else OK
         force_new_cluster(
-            survivor, log, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users
+            survivor, wal, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users
         )
-        log.close()
+        wal.close()
         store.close()
         print(
-            f"Done. Start {survivor.me} as ever; then give each other node an empty data directory, start it, and: kvctl "
-            "node add NAME"
+            f"Done. Start {survivor.me} as usual. Then start each other node with an empty data directory, "
+            "and add it with: kvctl node add NAME"
         )
         return OK
     except (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError) as error:
@@ -67,32 +76,34 @@ def recover(config: Config, confirmed: str, trust_users: bool) -> int:
         return exit_code(error)
 
 
-def _price(survivor: Survivor, trust_users: bool) -> str:
-    """What is lost, in words."""
+def _describe_losses(survivor: Survivor, trust_users: bool) -> str:
+    """Return a description of what forcing a new cluster would lose."""
     me = survivor.me
-    others = ", ".join(survivor.others) or "nobody"
-    seen = survivor.recovered.alive_ms / 1000
-    ran = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seen)) if seen else "an unknown time"
+    others = ", ".join(survivor.others) or "other nodes"
+    alive_s = survivor.recovered.alive_ms / 1000
+    last_ran = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(alive_s)) if alive_s else "an unknown time"
     lines = [
-        f"{me} would go on alone with what it has: {len(survivor.ends)} of {len(survivor.cluster_map.shards)} shards."
+        f"{me} would become a one-node cluster. It has {len(survivor.ends)} of "
+        f"{len(survivor.cluster_map.shards)} shards."
     ]
     if survivor.missing:
         numbers = ", ".join(map(str, survivor.missing))
         lines.append(
-            f"Shards {numbers} have no copy here, so this cannot be done: `kvnode salvage` takes several nodes."
+            f"Cannot proceed: this node has no replica of shards {numbers}. Use `kvnode salvage` to combine "
+            "the data of several nodes."
         )
         return "\n".join(lines)
     lines += [
-        f"- It ran last at {ran}. Strong writes that were acknowledged later are lost, and of those just before it the ones "
-        "that it",
-        "  did not have yet. Writes that nobody was told about may appear.",
-        f"- Eventual writes that only {others} held are lost.",
-        f"- {others} are no members any more. Never start them with their old data directories again.",
+        f"- It last ran at {last_ran}. Strong writes acknowledged after that time are lost,",
+        "  as are earlier ones that it had not received yet. Unacknowledged writes may appear.",
+        f"- Eventual writes that were stored only on {others} are lost.",
+        f"- {others} will no longer be members. Never start them with their old data directories again.",
         f"- {LOST_LOCKS}",
     ]
     if survivor.cluster_map.access.epoch:
         lines.append(f"- {access_advice(inherited_rules(survivor.cluster_map.access, trust_users))}")
     lines.append(
-        "Do this only if the majority's disks are lost for good: nodes that come back with their data need nothing of it."
+        "Proceed only if a majority of the disks is permanently lost. Nodes that return with their data "
+        "recover by themselves."
     )
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""`kvnode restore` and `kvnode salvage`: files, directories and words around `kvnode.backup`."""
+"""The `kvnode restore` and `kvnode salvage` commands: file handling and output around `kvnode.backup`."""
 
 from __future__ import annotations
 
@@ -33,59 +33,71 @@ from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 
 FindPeers = Callable[[Config], list[str]]
-"""Returns the other configured nodes that answer as members of a cluster with this id."""
-_TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
+"""A function that returns the other configured nodes that are running as members of this cluster."""
+_EXPECTED_ERRORS = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 
 
 def restore(
-    config: Config, file: str, serves_alone: bool, trust_users: bool, running_peers: FindPeers | None
+    config: Config, file: str, allow_underreplicated: bool, trust_users: bool, running_peers: FindPeers | None
 ) -> int:
-    """Run the command and return its exit code. The file "-" is standard input. `running_peers` is set for --on-every-node."""
-    if running_peers is not None and (reason := _why_not_here(config, running_peers)):
-        while file == "-" and sys.stdin.buffer.read(MIB):  # The writer of the pipe would fail otherwise.
+    """Run `kvnode restore` and return its exit code.
+
+    Args:
+        config: The configuration of this node.
+        file: The path of the backup, or "-" for standard input.
+        allow_underreplicated: Accept writes before the other nodes have their replicas.
+        trust_users: Do not suspend the restored users.
+        running_peers: Set only for --on-every-node.
+    """
+    if running_peers is not None and (reason := _skip_reason(config, running_peers)):
+        while file == "-" and sys.stdin.buffer.read(MIB):  # Drain the pipe, or its writer would fail.
             pass
         print(f"Nothing to do: {reason}.")
         return OK
-    began = time.monotonic()
+    started = time.monotonic()
     now_ms = time.time_ns() // 1_000_000
     try:
         with nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
             backup = BackupFile(source)
             header = backup.header
             restoring.check(config, header)
-            history = random.getrandbits(64) or 1
+            generation_id = random.getrandbits(64) or 1
             cluster_map = restoring.first_map(
-                config, header, uuid.uuid4().hex, history, now_ms, serves_alone, trust_users
+                config, header, uuid.uuid4().hex, generation_id, now_ms, allow_underreplicated, trust_users
             )
             _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
         return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
     except ConfigError as error:
         return _fail(error.problems[0], UNUSABLE_CONFIG)
-    except _TROUBLES as error:
+    except _EXPECTED_ERRORS as error:
         return _fail(f"{error}. Nothing was restored", exit_code(error))
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
     print(
-        f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in {time.monotonic() - began:.1f} s."
+        f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in "
+        f"{time.monotonic() - started:.1f} s."
     )
     print(*_next_steps(config, header, cluster_map, now_ms), sep="\n")
     return OK
 
 
-def _why_not_here(config: Config, running_peers: FindPeers) -> str:
-    """Return why this node does nothing when all nodes run the same command; empty if it is the one to restore."""
+def _skip_reason(config: Config, running_peers: FindPeers) -> str:
+    """Return why --on-every-node does nothing on this node, or "" if this node must restore."""
     first = min(config.cluster.members)
     if config.node.name != first:
-        return f"{first} restores the backup, and {config.node.name} gets its copy from there when both run"
+        return f"{first} restores the backup, and replicates it to {config.node.name} when both are running"
     if _belongs_to_cluster(Path(config.node.data_dir)):
-        return f"{config.node.data_dir} has data already"
+        return f"{config.node.data_dir} already contains data"
     if running := running_peers(config):
-        return f"{config.cluster.id} runs on {', '.join(running)}. If {first} has lost its disk: kvctl node replace {first}"
+        return (
+            f"{config.cluster.id} is running on {', '.join(running)}. If {first} has lost its disk, run: "
+            f"kvctl node replace {first}"
+        )
     return ""
 
 
 def _belongs_to_cluster(directory: Path) -> bool:
-    """Return True if the directory's log has a cluster map, which a restore writes last."""
+    """Return True if the directory's WAL contains a cluster map, which a restore writes last."""
     if not directory.is_dir():
         return False
     disk = ReadOnlyDisk(str(directory))
@@ -106,17 +118,23 @@ def _has_data(directory: Path) -> bool:
 def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, now_ms: int) -> Iterator[str]:
     others = ", ".join(cluster_map.restored_members[1:])
     yield f"Start {config.node.name}" + (
-        f"; and {others} with empty data directories: restore nothing there." if others else "."
+        f". Start {others} with empty data directories, and do not restore there." if others else "."
     )
     if cluster_map.restoring:
-        yield "Writes are taken once all copies are there; kvctl node list shows how far that is."
+        yield "The cluster accepts writes once all replicas are in place; kvctl node list shows the progress."
     yield LOST_LOCKS
     if barred := ", ".join(restoring.barred_nodes(config, header)):
-        yield f"Not invited, because they had been removed: {barred}. To take one in again: kvctl node add."
+        yield (
+            f"These nodes had been removed from the cluster and cannot join by themselves: {barred}. To add "
+            "one again, run: kvctl node add."
+        )
     if header.access.epoch:
         yield access_advice(cluster_map.access)
     if generation.is_clock_behind(header.taken_ms, now_ms):
-        yield "Warning: the backup's date is ahead of this host's clock. If this clock is wrong, set it and restore again."
+        yield (
+            "Warning: the backup's date is ahead of this host's clock. If this clock is wrong, set it and "
+            "restore again."
+        )
 
 
 def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> None:
@@ -125,12 +143,15 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
         stack.callback(os.close, take(directory))
         if _has_data(directory):
             raise UnusableDirectory(
-                f"{directory} is not empty: move it aside, since it may be worth something"
+                f"{directory} is not empty: move it aside instead of deleting it, since its data may still "
+                "be needed"
             )
         try:
             disk = RealDisk(directory, config.storage.quota_bytes, 0)
             with closing(LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)) as store:
-                restoring.restore(config, cluster_map, backup.header, _counted(backup), disk, store, now_ms)
+                restoring.restore(
+                    config, cluster_map, backup.header, _with_progress(backup), disk, store, now_ms
+                )
         except BaseException:
             for path, is_directory in own_files(str(directory)):
                 shutil.rmtree(path) if is_directory else os.remove(path)
@@ -138,53 +159,59 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
 
 
 def salvage(directories: Sequence[str], confirmed: str) -> int:
-    """Runs the command and returns its exit code; `confirmed`: the cluster's id, as typed."""
+    """Run `kvnode salvage` and return its exit code. `confirmed` is the cluster id passed to --yes."""
     try:
         with ExitStack() as stack:
             found = Salvage(
-                [_remains(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))]
+                [_open_data_dir(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))]
             )
             print(*found.header.losses, sep="\n", file=sys.stderr)
             if confirmed != found.header.cluster_id or sys.stdout.isatty():
                 return _fail(
-                    f"nothing was written. To do it: kvnode salvage … --yes {found.header.cluster_id} > FILE",
+                    f"nothing was written. To proceed: kvnode salvage … --yes {found.header.cluster_id} > "
+                    "FILE",
                     USAGE,
                 )
-            sys.stdout.buffer.writelines(encoded(found.header, _counted(found.chunks())))
+            sys.stdout.buffer.writelines(encoded(found.header, _with_progress(found.chunks())))
             sys.stdout.buffer.flush()
-    except _TROUBLES as error:
+    except _EXPECTED_ERRORS as error:
         return _fail(str(error), exit_code(error))
-    print("Written; the directories are as they were. Next: kvnode restore FILE --config …", file=sys.stderr)
+    print(
+        "The backup was written, and the directories are unchanged. Next: kvnode restore FILE --config …",
+        file=sys.stderr,
+    )
     return OK
 
 
-def _remains(path: str, stack: ExitStack) -> SurvivingDataDir:
+def _open_data_dir(path: str, stack: ExitStack) -> SurvivingDataDir:
     stack.callback(os.close, claim(path))
     disk = ReadOnlyDisk(path)
     stack.callback(disk.close_all)
     data_format.check(data_format.version_of(disk, path), path)
-    troubles: list[str] = []
-    recovered = replay(_as_far_as_whole(Wal(disk).recover(), path, troubles))
+    losses: list[str] = []
+    recovered = replay(_until_corruption(Wal(disk).recover(), path, losses))
     if recovered.identity is None or recovered.cluster_map is None:
-        raise UnusableDirectory(f"{path} belongs to no cluster, as far as its log can be read: leave it out")
+        raise UnusableDirectory(
+            f"{path} belongs to no cluster, judging by the readable part of its WAL: omit this directory"
+        )
     store = stack.enter_context(closing(LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True)))
     store.skipped = {}
     for shard in range(recovered.identity.shards):
         deque(store.scan(shard, b"", None), maxlen=0)
     return SurvivingDataDir(
-        recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles
+        recovered.identity, recovered.cluster_map, recovered, store, store.skipped, losses
     )
 
 
-def _as_far_as_whole(records: Iterator[Record], path: str, troubles: list[str]) -> Iterator[Record]:
+def _until_corruption(records: Iterator[Record], path: str, losses: list[str]) -> Iterator[Record]:
     try:
         yield from records
     except Corrupt as error:
-        troubles.append(f"{path}: {error.message.partition(': ')[0]}; what its log has behind that is lost.")
+        losses.append(f"{path}: {error.message.partition(': ')[0]}; the rest of its WAL is lost.")
 
 
-def _counted(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
-    """On a terminal it says how far it is."""
+def _with_progress(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
+    """Yield the chunks, and show the number of keys so far if standard error is a terminal."""
     keys = 0
     is_shown = sys.stderr.isatty()
     for chunk in chunks:
@@ -194,6 +221,6 @@ def _counted(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
         yield chunk
 
 
-def _fail(why: str, code: int) -> int:
-    print(f"kvnode: {why}", file=sys.stderr)
+def _fail(message: str, code: int) -> int:
+    print(f"kvnode: {message}", file=sys.stderr)
     return code

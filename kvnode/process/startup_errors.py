@@ -1,7 +1,4 @@
-"""Why a node does not start, for whoever starts it: what happened, to which file or address, and what to do.
-
-Owns the words for what the operating system refuses. What kvnode itself refuses says so where it is found.
-"""
+"""Turns operating system errors during start-up into messages that say what failed and how to fix it."""
 
 from __future__ import annotations
 
@@ -11,43 +8,61 @@ import socket
 from kvnode.errors import DamagedRow
 from kvnode.storage.disk import OutOfSpace
 
-DOCTOR = "`kvnode doctor` with the same configuration says more"
-_FILES = "raise the limit of open files (LimitNOFILE=65536 in the unit, `ulimit -n 65536` in a shell)"
+DOCTOR = "Run `kvnode doctor` with the same configuration for details"
+_RAISE_FILE_LIMIT = (
+    "raise the limit of open files (LimitNOFILE=65536 in the unit, `ulimit -n 65536` in a shell)"
+)
 
 
 def cannot_listen(listen: str, setting: str, error: BaseException) -> OSError:
-    """The error for a server that cannot have the address which `setting` says; `error`, or its cause, is why."""
+    """Return the error for a failure to listen on `listen`, which is the value of the setting named
+    `setting`.
+    """
     cause = error if isinstance(error, OSError) else error.__cause__
     number = cause.errno if isinstance(cause, OSError) else None
     if isinstance(cause, socket.gaierror):
         what = f"the name does not resolve ({cause.strerror}): correct {setting}"
     elif number == errno.EADDRINUSE:
-        what = f"the address is already in use: stop that process, or change {setting}"
+        what = f"the address is already in use: stop the process that uses it, or change {setting}"
     elif number == errno.EADDRNOTAVAIL:
-        what = f"it is not an address of this host, now: correct {setting}, or start the node when the network is up"
+        what = (
+            f"it is not currently an address of this host: correct {setting}, or start the node when the "
+            "network is up"
+        )
     elif number == errno.EACCES:
-        what = f"this user may not use so low a port: change {setting}, or give the unit CAP_NET_BIND_SERVICE"
+        what = (
+            f"this user may not bind a privileged port: change {setting}, or give the unit "
+            "CAP_NET_BIND_SERVICE"
+        )
     elif number == errno.EMFILE:
-        what = f"too many open files: {_FILES}"
+        what = f"too many open files: {_RAISE_FILE_LIMIT}"
     else:
-        what = f"{cause.strerror if isinstance(cause, OSError) and cause.strerror else error}; see {setting}"
+        what = (
+            f"{cause.strerror if isinstance(cause, OSError) and cause.strerror else error}; check {setting}"
+        )
     return OSError(f"cannot listen on {listen}: {what}")
 
 
 def cannot_write_spans(file: str, error: OSError) -> OSError:
-    """The error for `tracing.file`."""
+    """Return the error for a failure to open `tracing.file`."""
     return OSError(
-        f"cannot write spans to {file}: {error.strerror}: make its directory, or correct tracing.file"
+        f"cannot write spans to {file}: {error.strerror}: create its directory, or correct tracing.file"
     )
 
 
 def cannot_start(error: BaseException) -> str:
-    """What to say of an error that ends a start: its own words, and the way on where it has none."""
-    said = str(error).rstrip(".")
+    """Return the message for an error that aborted the start, with advice if the error itself has none."""
+    message = str(error).rstrip(".")
     if isinstance(error, OutOfSpace):
-        said += ". Free space on that file system, raise storage.quota_bytes, or set node.data_dir to a larger disk"
+        message += (
+            ". Free space on that file system, raise storage.quota_bytes, or set node.data_dir to a larger "
+            "disk"
+        )
     elif isinstance(error, DamagedRow):
-        said += ". It cannot start without that row: check the disk, move its data directory aside, and: kvctl node replace"
+        message += (
+            ". The node cannot start without that row. Check the disk, move the data directory aside, and "
+            "run: kvctl node replace"
+        )
     elif isinstance(error, OSError) and error.errno == errno.EMFILE:
-        said += f": {_FILES}"
-    return f"{said}. {DOCTOR}"
+        message += f": {_RAISE_FILE_LIMIT}"
+    return f"{message}. {DOCTOR}"

@@ -1,1 +1,1 @@
-"""Who calls, and what they may do: certificates, tokens, roles, the audit log. See docs/security.md."""
+"""Authentication and access control: TLS, tokens, roles and the audit log. See docs/security.md."""

@@ -1,7 +1,7 @@
-"""Ends the calls in flight whose user has lost the right to make them (invariant 27).
+"""Aborts calls in flight when their user loses the permission to make them (invariant 27).
 
-When the access rules change, every call is authorized again in the same turn of the event loop, so no answer can leave in
-between. Expired credentials are found by a timer.
+When the access rules change, every call is authorized again in the same event loop iteration, so no response
+can be sent in between. A timer detects expired credentials.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ EXPIRY_CHECK_INTERVAL: Final[Seconds] = 0.1
 
 
 class ActiveCall(Protocol):
-    """A user's call in flight. `expires` is the Unix time in seconds at which its credential ends."""
+    """A user's call in flight. `expires` is the Unix time in seconds at which its credential expires."""
 
     expires: float
 
     def reauthorize(self) -> None:
-        """Authorize the call again, and end it if that fails."""
+        """Authorize the call again, and abort it if that fails."""
         ...
 
 
@@ -53,7 +53,7 @@ class ActiveCalls:
             call.reauthorize()
 
     def _set_timer(self) -> None:
-        # The wall clock can jump, so one timer for the earliest expiry would not do.
+        # Poll, because the wall clock can jump and a single timer for the earliest expiry could fire late.
         self._is_timer_set = True
         asyncio.get_running_loop().call_later(EXPIRY_CHECK_INTERVAL, self._check_expiry)
 

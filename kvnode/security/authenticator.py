@@ -1,7 +1,7 @@
-"""Tells who calls: by a token, else by the certificate of the connection, which TLS has verified.
+"""Authenticates each call by its bearer token, or else by the connection's verified TLS certificate.
 
-Every node can tell by itself, from the rules in its map, and does so for each call: nobody logs in, and no restart cuts anybody
-off. No secret gets into a message or a log, not even a wrong one.
+Every node authenticates calls by itself, using the access rules in its cluster map. There is no login state,
+so a restart does not invalidate any client. Secrets, even incorrect ones, never appear in errors or logs.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from kvnode.security.rbac import ADMIN, rights_of, user_of
 if TYPE_CHECKING:
     from kvnode.security.tls import Tls
 
-REMEMBERED_MAX: Final = 10_000
+CACHE_SIZE_MAX: Final = 10_000
 IN_USE_S: Final = 600.0
-"""For so long after its last call a credential is in the metrics."""
+"""A credential appears in the metrics for this many seconds after its last call."""
 
 
 class Authenticator:
-    """Identifies the callers of one process. `wall_clock` returns the Unix time in seconds."""
+    """Authenticates the callers of one node. `wall_clock` returns the Unix time in seconds."""
 
     def __init__(self, settings: Security, audit: Audit, wall_clock: Callable[[], float] = time.time) -> None:
         self.settings = settings
@@ -46,18 +46,21 @@ class Authenticator:
         self.map = ClusterMap()
         self.rules = AccessRules()
         self.is_informed = False
-        """Whether its peers were asked for the rules since the start: those on the disk may have a token that is revoked."""
+        """True once the node has asked its peers for the current access rules.
+
+        Until then, the rules on its disk may still contain a revoked token.
+        """
         self.plain_calls = 0
-        """Those that were let in although there is TLS."""
+        """The number of plaintext calls that were accepted although TLS is configured."""
         self._tokens: dict[str, AccessToken] = {}
-        self._known: dict[str | bytes, Principal] = {}
-        self._used: dict[str, tuple[Principal, float]] = {}
+        self._principals: dict[str | bytes, Principal] = {}
+        self._last_used: dict[str, tuple[Principal, float]] = {}
 
     def configure(self, settings: Security, tls: Tls | None) -> None:
         """Apply new settings and certificates, from the next call on and also on open connections."""
         self.settings = settings
         self.tls = tls
-        self._known.clear()
+        self._principals.clear()
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Apply the rules of a newer map, also to the calls in flight."""
@@ -65,12 +68,15 @@ class Authenticator:
         self.map = cluster_map
         self.rules = cluster_map.access
         self._tokens = {token.id: token for token in self.rules.tokens}
-        self._known.clear()
+        self._principals.clear()
         if has_new_rules:
             self.active_calls.reauthorize_all()
 
     def is_removed(self, node: str) -> bool:
-        """Return True for a node that was removed, or may have been in a time that was lost. Its certificate is still valid."""
+        """Return True if the node was removed, or may have been in a period that was lost in a restore.
+
+        The certificate of such a node is still valid.
+        """
         if member_of(self.map, node) is not None:
             return False
         return self.map.has_lost_history or node in map(node_of, self.map.taken)
@@ -78,8 +84,18 @@ class Authenticator:
     def identify(
         self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str
     ) -> Principal:
-        """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
-        what only nodes say; `Unavailable` where another node knows better."""
+        """Return the principal that makes a call.
+
+        Args:
+            connection: The call's gRPC `auth_context()`.
+            metadata: The request headers.
+            peer: The call's gRPC `peer()`.
+
+        Raises:
+            Unauthenticated: The credentials are missing, unknown or expired.
+            PermissionDenied: A client sent a header that only nodes may send.
+            Unavailable: This node or the forwarding node does not have the current access rules.
+        """
         authorization = ""
         is_forwarded = False
         epoch = "0"
@@ -92,55 +108,59 @@ class Authenticator:
                 epoch = value
         if self.tls is None and "kvt_" not in authorization:
             caller = ANONYMOUS
-        elif b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(
+        elif b"ssl" not in connection.get("transport_security_type", ()) and self._accept_as_anonymous(
             authorization, peer
         ):
             caller = ANONYMOUS
         else:
-            caller = self._authenticate(connection, authorization, peer)
+            caller = self._verify_credential(connection, authorization, peer)
         if is_forwarded and not caller.rights.peer:
-            raise PermissionDenied(f"{caller} may not send {HOPS}: only nodes forward")
+            raise PermissionDenied(f"{caller} may not send the header {HOPS}: only nodes forward requests")
         if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
             raise Unavailable(
-                "the node that forwarded the request authorized it by rules that have changed since; try again"
+                "the access rules have changed since the forwarding node authorized the request; try again"
             )
         return caller
 
-    def _authenticate(
+    def _verify_credential(
         self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str
     ) -> Principal:
-        shown = authorization or connection.get("x509_pem_cert", (b"",))[0]
-        caller = self._known.get(shown) or self._recognise(shown)
+        presented = authorization or connection.get("x509_pem_cert", (b"",))[0]
+        caller = self._principals.get(presented) or self._look_up(presented)
         now = self.wall_clock()
         if now >= caller.expires:
-            cure = (
+            command = (
                 f"kvctl token new {caller.name}"
                 if caller.token
                 else f"kvctl cert renew CLUSTER {caller.name}"
             )
-            raise Unauthenticated(f"{caller.credential} of {caller} has expired: {cure}")
-        self._use(caller.credential, caller, peer, now)
+            raise Unauthenticated(
+                f"{caller.credential} of {caller} has expired; to replace it, run: {command}"
+            )
+        self._record_use(caller.credential, caller, peer, now)
         return caller
 
-    def _is_anybody(self, authorization: str, peer: str) -> bool:
-        """On a plain connection. False: its token says who it is."""
-        if self.tls is not None and self.settings.plain == "refuse":
-            raise Unauthenticated("this node takes calls only with TLS, and a certificate or a token")
+    def _accept_as_anonymous(self, authorization: str, peer: str) -> bool:
+        """Return True if a plaintext call is accepted as anonymous, or False if its token must be checked."""
+        if self.tls is not None and self.settings.tls_mode == "require":
+            raise Unauthenticated("this node requires TLS; connect with TLS and a certificate or a token")
         if "kvt_" not in authorization:
             self.plain_calls += 1
-            self._use(peer.rpartition(":")[0], ANONYMOUS, peer, 0.0)
+            self._record_use(peer.rpartition(":")[0], ANONYMOUS, peer, 0.0)
             return True
         if not is_loopback(unquote(peer.partition(":")[2])):
-            raise Unauthenticated("a token is taken only with TLS; this one was sent in the clear: revoke it")
+            raise Unauthenticated(
+                "tokens are accepted only over TLS; revoke this token, because it was sent in plaintext"
+            )
         return False
 
-    def _recognise(self, shown: str | bytes) -> Principal:
-        if not shown:
+    def _look_up(self, presented: str | bytes) -> Principal:
+        if not presented:
             raise Unauthenticated("the call has neither a certificate nor a token")
-        if len(self._known) >= REMEMBERED_MAX:
-            self._known.clear()
-        caller = self._known[shown] = (
-            self._by_token(shown) if isinstance(shown, str) else self._by_certificate(shown)
+        if len(self._principals) >= CACHE_SIZE_MAX:
+            self._principals.clear()
+        caller = self._principals[presented] = (
+            self._by_token(presented) if isinstance(presented, str) else self._by_certificate(presented)
         )
         return caller
 
@@ -148,30 +168,31 @@ class Authenticator:
         scheme, _, token = authorization.partition(" ")
         form = TOKEN_FORM.fullmatch(token)
         if form is None or scheme.lower() != "bearer":
-            raise Unauthenticated("authorization is not 'Bearer TOKEN', with one of kvctl token new")
-        self._check_informed()
+            raise Unauthenticated(
+                "the authorization header must be 'Bearer TOKEN', with a token from kvctl token new"
+            )
+        self._require_current_rules()
         known = self._tokens.get(form[1])
         if known is None or not hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()):
             raise Unauthenticated(
-                f"token {form[1]} is not known: it is wrong, revoked, or of another cluster"
+                f"token {form[1]} is unknown: it is incorrect, was revoked, or belongs to another cluster"
             )
         expiry = Expiry(known.expires_ms / 1000, (known.expires_ms - known.created_ms) / 1000)
         return self._user(known.user, f"token {known.id}", [expiry], known.id)
 
     def _by_certificate(self, pem: bytes) -> Principal:
-        from kvcommon.certificates import (
-            read_certificates,  # (A node without TLS starts without `cryptography`.)
-        )
+        # Imported lazily, so that a node without TLS does not load `cryptography`.
+        from kvcommon.certificates import read_certificates
 
         try:
             certificate = read_certificates(pem)[0]
         except ValueError:
-            raise Unauthenticated("the certificate cannot be read") from None
+            raise Unauthenticated("the client certificate cannot be parsed") from None
         name = certificate.name
         credential = f"certificate {certificate.parsed.serial_number:x}"
         tls = self.tls
         if tls is None:
-            raise Unauthenticated("this node does not use TLS any more; connect again without credentials")
+            raise Unauthenticated("this node no longer uses TLS; reconnect without credentials")
         if name and (why := tls.why_foreign(certificate)):
             raise Unauthenticated(
                 f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}"
@@ -188,22 +209,23 @@ class Authenticator:
             )
         if not name:
             raise Unauthenticated(
-                "the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME"
+                "the certificate does not identify a user: it needs exactly one subject alternative name "
+                "URI:kvnode:user:NAME"
             )
         if name != ADMIN:
-            self._check_informed()
+            self._require_current_rules()
         return self._user(name, credential, expiries, "")
 
     def _user(self, name: str, credential: str, expiries: list[Expiry], token: str) -> Principal:
         user = user_of(self.rules, name)
         if user is None:
             raise Unauthenticated(
-                f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE"
+                f"the cluster has no user {name}; an admin can create it with: kvctl user set {name} ROLE"
             )
         if user.suspended and not token:
             raise Unauthenticated(
-                f"user {name} is suspended since the cluster was restored; an admin checks its roles and runs: kvctl user "
-                f"resume {name}"
+                f"user {name} is suspended because the cluster was restored; an admin must check its roles "
+                f"and run: kvctl user resume {name}"
             )
         return Principal(
             "user",
@@ -216,28 +238,35 @@ class Authenticator:
             tuple(expiries),
         )
 
-    def _check_informed(self) -> None:
+    def _require_current_rules(self) -> None:
         if not self.is_informed:
-            raise Unavailable("this node is starting, and does not know yet who may do what; try again")
+            raise Unavailable(
+                "this node is starting and does not have the current access rules yet; try again"
+            )
 
-    def _use(self, credential: str, caller: Principal, peer: str, now: float) -> None:
-        if credential not in self._used:
-            if len(self._used) >= REMEMBERED_MAX:
-                self._used.clear()
+    def _record_use(self, credential: str, caller: Principal, peer: str, now: float) -> None:
+        if credential not in self._last_used:
+            if len(self._last_used) >= CACHE_SIZE_MAX:
+                self._last_used.clear()
             self.audit.note(FIRST_USE, caller=str(caller), credential=caller.credential, peer=peer)
-        self._used[credential] = caller, now
+        self._last_used[credential] = caller, now
 
     def expiries(self, now: float) -> dict[tuple[str, str], Expiry]:
-        """Return the expiries of this node and its authority, and each recent user's most urgent one, by kind and user."""
+        """Return the expiries of this node's certificate, its CA, and each recent user's most urgent
+        credential.
+
+        The keys are pairs of the kind of credential and the user name.
+        """
         found = {(kind, ""): expiry for kind, expiry in self.tls.expiries(now).items()} if self.tls else {}
-        for caller, used in self._used.values():
+        for caller, used in self._last_used.values():
             if caller.kind != "user" or now >= used + IN_USE_S:
                 continue
-            # A short-lived certificate that was replaced in time becomes due while it is still remembered here.
+            # Skip a credential that became due only after its last use. It is probably a short-lived
+            # certificate that was replaced in time.
             if most_urgent(caller.expiries, now).urgency(now) and not most_urgent(
                 caller.expiries, used
             ).urgency(used):
                 continue
-            whose = "token" if caller.token else "user", caller.name
-            found[whose] = most_urgent([found.get(whose, caller.expiries[0]), *caller.expiries], now)
+            key = "token" if caller.token else "user", caller.name
+            found[key] = most_urgent([found.get(key, caller.expiries[0]), *caller.expiries], now)
         return found

@@ -1,4 +1,4 @@
-"""Who calls, and what all of its roles together allow."""
+"""The authenticated identity of a caller, and the permissions that its roles grant."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ ALL = (b"",)
 
 @dataclass(frozen=True, slots=True)
 class Permissions:
-    """`read` and `write` are prefixes of keys. The first include the second: comparisons and revisions tell what is there."""
+    """The combined permissions of a principal's roles.
+
+    `read` and `write` are key prefixes. `read` includes all of `write`, because comparisons and revisions
+    reveal what is stored.
+    """
 
     read: tuple[bytes, ...] = ()
     write: tuple[bytes, ...] = ()
@@ -23,32 +27,33 @@ class Permissions:
     peer: bool = False
 
     def reads_between(self, start: bytes, end: bytes | None) -> bool:
-        """Whether [start, end) lies within one prefix; `end` None: without a bound."""
+        """Return True if [start, end) lies within one readable prefix. An `end` of None is unbounded."""
         bounds = (prefix_interval(prefix).end for prefix in self.read if start.startswith(prefix))
         return any(bound is None or (end is not None and end <= bound) for bound in bounds)
 
     def reads_all_of(self, other: Permissions) -> bool:
-        """Whether nothing is lost that those could read."""
+        """Return True if these permissions allow reading every key that `other` allows."""
         return all(prefix.startswith(self.read) for prefix in other.read)
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """`kind`: "user", "node", or empty where nobody is asked who they are."""
+    """An authenticated caller. `kind` is "user", "node", or empty for an anonymous caller."""
 
     kind: str
     name: str
     rights: Permissions
     credential: str
-    """In words, without a secret."""
+    """A description of the credential for messages and logs. It contains no secret."""
     expires: float = math.inf
-    """Unix seconds."""
+    """The Unix time in seconds at which the credential expires."""
     token: str = ""
-    """Its id."""
+    """The id of the bearer token, or empty if none was used."""
     number: int = 0
-    """Of a user: the ids of its leases begin with it."""
+    """The user's number, which is the prefix of its lease ids."""
     expiries: tuple[Expiry, ...] = ()
-    """The expiry of a user's token, or those of its certificate and its issuers. `expires` is the earliest end."""
+    """The expiry of a user's token, or those of its certificate and its issuers. `expires` is the earliest.
+    """
 
     @property
     def user(self) -> str:
@@ -56,10 +61,10 @@ class Principal:
         return self.name if self.kind == "user" else ""
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.name}" if self.kind else "anybody"
+        return f"{self.kind} {self.name}" if self.kind else "anonymous"
 
 
 ANONYMOUS = Principal("", "", Permissions(ALL, ALL, operate=True, admin=True, peer=True), "no credentials")
-"""On a plain connection, where those are taken."""
+"""The principal of plaintext calls without a token, on a node that accepts them. It has all permissions."""
 CALLER: ContextVar[Principal] = ContextVar("caller", default=ANONYMOUS)
-"""The caller of the call that this task serves."""
+"""The principal of the call that the current task serves."""

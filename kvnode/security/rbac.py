@@ -1,4 +1,7 @@
-"""Users, roles and tokens as the cluster's map has them: what they amount to, and how they change. Pure."""
+"""Role-based access control: pure functions that evaluate and change the users, roles and tokens.
+
+The access rules are stored in the cluster map.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,13 @@ from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
 from kvnode.security.principal import ALL, Permissions
 
 ADMIN = "admin"
-"""A user and a role that exist from the founding on: nothing to race for, and nothing to lose."""
+"""The built-in user and role. They exist from bootstrap, so they cannot be claimed by a race or deleted."""
 ADMIN_USER = AccessUser(name=ADMIN, roles=[ADMIN])
 ADMIN_ROLE = AccessRole(name=ADMIN, write=ALL, operate=True, admin=True)
 USERS_MAX = 1_000
 SIZE_BYTES_MAX = 256 * 1024
-"""Of all rules: they are part of the map, which is replaced whole."""
+"""The total size of the access rules. They are part of the cluster map, which is always replaced as a whole.
+"""
 EXPIRED_KEPT_MS = 30 * 86_400_000
 """An expired token is kept at least this long, so that the error can say "expired" instead of "unknown"."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
@@ -33,12 +37,12 @@ _YEAR_9000_MS = 221_845_392_000_000
 
 
 def user_of(rules: AccessRules, name: str) -> AccessUser | None:
-    """The user of that name."""
+    """Return the user with this name, or None."""
     return ADMIN_USER if name == ADMIN else next((user for user in rules.users if user.name == name), None)
 
 
 def rights_of(rules: AccessRules, user: AccessUser) -> Permissions:
-    """Its roles together."""
+    """Return the union of the permissions of the user's roles."""
     roles = [role for role in (ADMIN_ROLE, *rules.roles) if role.name in user.roles]
     if any(role.admin for role in roles):
         return Permissions(ALL, ALL, operate=True, admin=True)
@@ -48,45 +52,53 @@ def rights_of(rules: AccessRules, user: AccessUser) -> Permissions:
 
 
 def check_admin(rules: AccessRules, by: AccessToken) -> None:
-    """Raises `PermissionDenied` for a wish that a node has let in by older rules than these."""
+    """Raise `PermissionDenied` unless the requester is still an admin under `rules`.
+
+    The node that received the request may have authorized it under older rules.
+    """
     if by.user:
         user = user_of(rules, by.user)
         if (
             user is None
             or not rights_of(rules, user).admin
-            or (by.id and all(one.id != by.id for one in rules.tokens))
+            or (by.id and all(other.id != by.id for other in rules.tokens))
         ):
-            raise PermissionDenied(f"user {by.user[:64]} may not change the cluster any more")
+            raise PermissionDenied(f"user {by.user[:64]} is no longer allowed to change the cluster")
 
 
 def changed(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> AccessRules:
-    """The next rules; the same ones if it is so already. Raises `InvalidRequest`, `ChangeRefused`."""
+    """Return the rules with the requested change applied, or `rules` itself if nothing changes.
+
+    Raises:
+        InvalidRequest: The request is malformed, or names an unknown user or role.
+        ChangeRefused: The change is not allowed, or would exceed a limit.
+    """
     kind = request.WhichOneof("change")
     if kind is None:
-        raise InvalidRequest("change", "none is named")
-    following = AccessRules()
-    following.CopyFrom(rules)
-    _CHANGES[kind](following, getattr(request, kind))
-    if following == rules:
+        raise InvalidRequest("change", "is required")
+    updated = AccessRules()
+    updated.CopyFrom(rules)
+    _CHANGES[kind](updated, getattr(request, kind))
+    if updated == rules:
         return rules
-    # A wrong clock must not cost tokens, so expired ones stay until their room is needed.
-    if following.ByteSize() > SIZE_BYTES_MAX // 2:
-        for token in [token.id for token in following.tokens if token.expires_ms + EXPIRED_KEPT_MS < now_ms]:
-            _revoke_token(following, token)
-    if len(following.users) > USERS_MAX or following.ByteSize() > max(SIZE_BYTES_MAX, rules.ByteSize()):
+    # A wrong clock must not delete valid tokens, so expired tokens are kept until their space is needed.
+    if updated.ByteSize() > SIZE_BYTES_MAX // 2:
+        for token in [token.id for token in updated.tokens if token.expires_ms + EXPIRED_KEPT_MS < now_ms]:
+            _revoke_token(updated, token)
+    if len(updated.users) > USERS_MAX or updated.ByteSize() > max(SIZE_BYTES_MAX, rules.ByteSize()):
         raise ChangeRefused(
-            f"there are at most {USERS_MAX} users, and {SIZE_BYTES_MAX} bytes of rules: delete some first"
+            f"the access rules are limited to at most {USERS_MAX} users and {SIZE_BYTES_MAX} bytes: delete "
+            "users, roles or tokens first"
         )
-    for user in following.users:
-        is_concerned = user.name == request.set_user.name or request.set_role.name in user.roles
-        if is_concerned and (before := user_of(rules, user.name)) is not None:
-            writes = rights_of(following, user).write
+    for user in updated.users:
+        is_affected = user.name == request.set_user.name or request.set_role.name in user.roles
+        if is_affected and (before := user_of(rules, user.name)) is not None:
+            writes = rights_of(updated, user).write
             if not all(prefix.startswith(writes) for prefix in rights_of(rules, before).write):
-                user.number = _next_number(
-                    following
-                )  # Its leases may have keys that are not its own any more.
-    following.epoch += 1
-    return following
+                # Detach the user from its leases, which may have keys that it can no longer write.
+                user.number = _next_number(updated)
+    updated.epoch += 1
+    return updated
 
 
 def _set_role(rules: AccessRules, role: AccessRole) -> None:
@@ -94,7 +106,7 @@ def _set_role(rules: AccessRules, role: AccessRole) -> None:
     if any(len(prefix) > limits.KEY_SIZE_BYTES_MAX for prefix in (*role.read, *role.write)):
         raise InvalidRequest(
             "set_role",
-            f"a prefix is longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes",
+            f"a prefix is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes",
         )
     _replace(rules.roles, "name", role.name, role)
 
@@ -103,7 +115,8 @@ def _delete_role(rules: AccessRules, name: str) -> None:
     _check_name("delete_role", name)
     if holders := [user.name for user in rules.users if name in user.roles]:
         raise ChangeRefused(
-            f"{name} is a role of {', '.join(holders[:9])}: take it from them first, by kvctl user set"
+            f"role {name} is still assigned to {', '.join(holders[:9])}: remove it from them first with "
+            "kvctl user set"
         )
     _replace(rules.roles, "name", name)
 
@@ -112,15 +125,14 @@ def _set_user(rules: AccessRules, user: AccessUser) -> None:
     _check_name("set_user.name", user.name)
     if unknown := set(user.roles) - {ADMIN, *(role.name for role in rules.roles)}:
         raise InvalidRequest(
-            "set_user.roles", f"there is no role {min(unknown)[:64]!r}; kvctl role set makes one"
+            "set_user.roles", f"there is no role {min(unknown)[:64]!r}; create it with kvctl role set"
         )
     known = user_of(rules, user.name)
     number = _next_number(rules) if known is None else known.number
-    following = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
-    following.suspended = (
-        known is not None and known.suspended
-    )  # A provisioning script must not resume it unnoticed.
-    _replace(rules.users, "name", user.name, following)
+    updated = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
+    # Keep the suspension, so that a provisioning script cannot resume the user by accident.
+    updated.suspended = known is not None and known.suspended
+    _replace(rules.users, "name", user.name, updated)
 
 
 def _resume_users(rules: AccessRules, users: UserNames) -> None:
@@ -130,8 +142,8 @@ def _resume_users(rules: AccessRules, users: UserNames) -> None:
 
 
 def _next_number(rules: AccessRules) -> int:
-    """One returns as late as can be: its leases may still live."""
-    taken = {rules.last_number, *(one.number for one in rules.users)}
+    """Allocate a user number. Numbers are reused as late as possible, because old leases may still exist."""
+    taken = {rules.last_number, *(other.number for other in rules.users)}
     while rules.last_number in taken:
         rules.last_number = rules.last_number % OWNER_MAX + 1
     return rules.last_number
@@ -149,12 +161,14 @@ def _add_token(rules: AccessRules, token: AccessToken) -> None:
         or len(token.sha256) != 32
         or not 0 < token.expires_ms < _YEAR_9000_MS
     ):
-        raise InvalidRequest("add_token", "it needs an id of 12 hexadecimal digits, a SHA-256, and an end")
+        raise InvalidRequest(
+            "add_token", "must have an id of 12 hexadecimal digits, a SHA-256 hash and an expiry time"
+        )
     if user_of(rules, token.user) is None:
         raise InvalidRequest(
-            "add_token.user", f"there is no user {token.user[:64]!r}; kvctl user set makes one"
+            "add_token.user", f"there is no user {token.user[:64]!r}; create it with kvctl user set"
         )
-    if any(one.id == token.id and one != token for one in rules.tokens):
+    if any(other.id == token.id and other != token for other in rules.tokens):
         raise ChangeRefused(f"another token has the id {token.id}")
     _replace(rules.tokens, "id", token.id, token)
 
@@ -166,16 +180,19 @@ def _revoke_token(rules: AccessRules, token: str) -> None:
 def _check_name(field: str, name: str) -> None:
     if name == ADMIN:
         raise ChangeRefused(
-            "the user and the role admin are as they are; a certificate of admin ends by kvctl cert rotate"
+            "the built-in admin user and role cannot be changed; to invalidate an admin certificate, run "
+            "kvctl cert rotate"
         )
     if not _NAME.fullmatch(name):
-        raise InvalidRequest(field, "a name has up to 63 letters, digits, '_', '.', '@' or '-'")
+        raise InvalidRequest(
+            field, "must be 1 to 63 letters, digits, '_', '.', '@' or '-', and begin with a letter or digit"
+        )
 
 
 def _replace(messages: Any, field: str, value: str, by: Any = None) -> None:
-    for at in reversed(range(len(messages))):
-        if getattr(messages[at], field) == value:
-            del messages[at]
+    for index in reversed(range(len(messages))):
+        if getattr(messages[index], field) == value:
+            del messages[index]
     if by is not None:
         messages.append(by)
         messages.sort(key=attrgetter(field))

@@ -1,4 +1,4 @@
-"""A node's TLS: its own certificate, verified as its peers will do it, and which certificates belong to its cluster."""
+"""Loads and verifies a node's TLS credentials, and decides which certificates belong to its cluster."""
 
 from __future__ import annotations
 
@@ -25,23 +25,27 @@ from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_type
 from kvnode.config.settings import Config, ConfigError, Security
 
 NAME_SIZE_MAX = 200
-"""The number of characters that a refusal quotes from a caller's certificate."""
+"""The maximum number of characters that an error quotes from a caller's certificate."""
+CERTIFICATE_LABELS = {"node": "the node certificate", "authority": "the CA certificate"}
 
 
 def peer_credentials(own: Credentials, settings: Security) -> Credentials:
-    """Return the credentials with which a node calls its peers. Only the settings decide on the trust domain."""
+    """Return the credentials with which a node calls its peers.
+
+    The trust domain comes from the settings only.
+    """
     return replace(own, trust_domain=settings.trust_domain if settings.trust_domain_required else "")
 
 
 class Tls:
-    """Key, certificate and authorities that fit together."""
+    """A node's private key, certificate and trusted CAs, verified the way its peers verify them."""
 
     def __init__(self, config: Config) -> None:
-        """From `security.credentials`. Raises `ConfigError`."""
+        """Load the files in `security.credentials`. Raise `ConfigError` if they are missing or invalid."""
         directory = config.security.credentials
         name = config.node.name
         self._settings = config.security
-        self._cures = {
+        self._renew_commands = {
             "node": f"kvctl cert renew {config.cluster.id} {name}",
             "authority": f"kvctl cert rotate {config.cluster.id} trust",
         }
@@ -51,73 +55,81 @@ class Tls:
                 raise ValueError("is missing")
             own.check_transport(config.node.transport)
             _check_issuer_keys(own, config.node.transport)
-            self._chain, self.authorities = (
-                read_certificates(own.certificate),
-                read_certificates(own.authorities),
-            )
+            self._chain = read_certificates(own.certificate)
+            self.authorities = read_certificates(own.authorities)
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
             context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
             assert context is not None
-            # Who has a token needs no certificate. And no session is resumed: that would skip the look at its certificate.
+            # A client with a token needs no certificate. Session resumption is disabled, because it would
+            # skip the verification of the client's certificate.
             context.verify_mode = ssl.CERT_OPTIONAL
             context.num_tickets = 0
             context.options |= ssl.OP_NO_TICKET
             self.context = context
-            for asked in (ANY_NODE, f"{name}.{ANY_NODE}"):
-                self._shake_hands(asked)
+            for server_name in (ANY_NODE, f"{name}.{ANY_NODE}"):
+                self._test_handshake(server_name)
             if not own_authorities(self._chain, self.authorities):
-                raise ValueError(f"has no chain of verifiable signatures to an authority in {AUTHORITIES}")
+                raise ValueError(f"has no chain of verifiable signatures to a CA in {AUTHORITIES}")
         except InvalidArgument as error:
             raise ConfigError([f"security.{error.message}"]) from None
         except (ValueError, ssl.SSLError) as error:
-            why = (
-                f"would be refused: {getattr(error, 'verify_message', error)}"
+            reason = (
+                f"would be rejected by peers: {getattr(error, 'verify_message', error)}"
                 if isinstance(error, ssl.SSLError)
                 else error
             )
-            said = f"security.credentials in {directory}: {CERTIFICATE} {why}"
-            raise ConfigError(
-                [f"{said}. For one that fits: kvctl cert node {config.cluster.id} {name}"]
-            ) from None
+            # The doctor splits this message at ". For " into the finding and the advice.
+            message = (
+                f"security.credentials in {directory}: {CERTIFICATE} {reason}. For a valid certificate, "
+                f"run: kvctl cert node {config.cluster.id} {name}"
+            )
+            raise ConfigError([message]) from None
         self.path = trust_path(self._chain, self.authorities)
         """The node's certificate and its issuers, up to the trust anchor."""
         self.issuers = cluster_authorities(self._chain, self.authorities)
-        """The authorities whose certificates count without naming a trust domain. The first is the node's own issuer."""
-        self._doubted: dict[bytes, bool] = {}
+        """The CAs whose certificates are accepted without a trust domain. The first is the node's own issuer.
+        """
+        self._needs_handshake: dict[bytes, bool] = {}
 
     def expiries(self, now: float) -> dict[str, Expiry]:
-        """Return the expiry of the "node", and that of the most urgent "authority" on its path. `now` is in Unix seconds."""
+        """Return the expiries of the "node" certificate and of the most urgent "authority" in its chain.
+
+        `now` is the Unix time in seconds.
+        """
         own, *authorities = expiries(self.path)
         return {"node": own, "authority": most_urgent(authorities, now)}
 
-    def cure(self, whose: str) -> str:
+    def cure(self, kind: str) -> str:
         """Return the command that renews the certificate of the "node" or of the "authority"."""
-        return self._cures[whose]
+        return self._renew_commands[kind]
 
     def expiry_warning(self, now: float) -> tuple[Urgency, str]:
-        """Return the highest urgency on the node's path, and a sentence about it, which is empty if nothing is due."""
+        """Return the highest urgency in the node's chain and a warning, or "" if no renewal is due."""
         by_holder = self.expiries(now)
         expiry = most_urgent(by_holder.values(), now)
-        whose = "authority" if expiry == by_holder["authority"] else "node"
+        kind = "authority" if expiry == by_holder["authority"] else "node"
         urgency = expiry.urgency(now)
-        return (
-            urgency,
-            f"the certificate of the {whose} {expiry.describe(now)}: {self.cure(whose)}" if urgency else "",
-        )
+        warning = f"{CERTIFICATE_LABELS[kind]} {expiry.describe(now)}: {self.cure(kind)}"
+        return urgency, warning if urgency else ""
 
     def expiries_of(self, certificate: Certificate) -> list[Expiry]:
         """Return the expiries of a caller's certificate and of those of its issuers that this node knows."""
         return expiries(trust_path([certificate, *self.path[1:]], self.authorities))
 
     def why_foreign(self, certificate: Certificate) -> str:
-        """Return why a certificate that TLS has verified does not belong to this cluster, or "" if it does (invariant 27)."""
+        """Return why a certificate that TLS has verified is not of this cluster, or "" if it is (invariant
+        27).
+        """
         configured = self._settings.trust_domain
         own = [configured] if configured else self._chain[0].trust_domains
         if certificate.trust_domains and certificate.trust_domains != own:
-            here = f"that of this node is {own[0]}" if own else "this node has no security.trust_domain"
-            return f"it names the trust domain {', '.join(certificate.trust_domains)[:NAME_SIZE_MAX]!r}, but {here}"
+            here = f"this node's is {own[0]}" if own else "this node has no security.trust_domain"
+            return (
+                f"it names the trust domain {', '.join(certificate.trust_domains)[:NAME_SIZE_MAX]!r}, but "
+                f"{here}"
+            )
         if configured and certificate.trust_domains:
             return ""
         if configured and self._settings.trust_domain_required:
@@ -125,38 +137,42 @@ class Tls:
         if any(map(certificate.is_issued_by, self.issuers)):
             return ""
         return (
-            f"its issuer {certificate.parsed.issuer.rfc4514_string()[:NAME_SIZE_MAX]!r} is not an authority of this cluster, "
+            f"its issuer {certificate.parsed.issuer.rfc4514_string()[:NAME_SIZE_MAX]!r} is not a CA of this "
+            "cluster, "
             f"and a shared root is not enough; use a certificate from {self.issuers[0].subject!r}"
         )
 
-    def _shake_hands(self, asked: str) -> None:
-        """With itself, in memory, as client and as server. Raises `ssl.SSLError`."""
+    def _test_handshake(self, server_name: str) -> None:
+        """Run a TLS handshake in memory, as both client and server. Raise `ssl.SSLError` if it fails."""
         own = self.credentials
-        there = ssl.MemoryBIO()
-        back = ssl.MemoryBIO()
-        calling = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
+        to_server = ssl.MemoryBIO()
+        to_client = ssl.MemoryBIO()
+        client_context = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
         sides = (
-            calling.wrap_bio(back, there, server_hostname=asked),
-            self.context.wrap_bio(there, back, server_side=True),
+            client_context.wrap_bio(to_client, to_server, server_hostname=server_name),
+            self.context.wrap_bio(to_server, to_client, server_side=True),
         )
         for side in sides * 3:
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
 
     def trusts_less_than(self, before: Tls) -> bool:
-        """Whether an authority was taken out."""
-        return not {one.parsed for one in before.authorities} <= {one.parsed for one in self.authorities}
+        """Return True if a CA that `before` trusted has been removed."""
+        return not {item.parsed for item in before.authorities} <= {item.parsed for item in self.authorities}
 
     def doubts(self, connection: Mapping[str, Sequence[bytes]]) -> bool:
-        """Whether a connection's certificate is not directly of one of its authorities; a new handshake would tell more."""
+        """Return True if no trusted CA directly issued the connection's certificate.
+
+        Only a new handshake can show whether such a certificate is still trusted.
+        """
         for pem in connection.get("x509_pem_cert", ()):
-            if pem not in self._doubted:
-                self._doubted[pem] = True
+            if pem not in self._needs_handshake:
+                self._needs_handshake[pem] = True
                 with contextlib.suppress(ValueError):
-                    self._doubted[pem] = not any(
+                    self._needs_handshake[pem] = not any(
                         map(read_certificates(pem)[0].is_issued_by, self.authorities)
                     )
-            return self._doubted[pem]
+            return self._needs_handshake[pem]
         return False
 
 
@@ -164,11 +180,12 @@ def _check_issuer_keys(own: Credentials, transport: str) -> None:
     for key_type in issuer_key_types(own.certificate, own.authorities):
         if re.fullmatch(r"RSA.*-\d+", key_type):
             raise ValueError(
-                f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more"
+                f"was issued by a CA with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more"
             )
         if transport == "grpcio" and key_type not in GRPCIO_ISSUER_KEY_TYPES:
             raise ValueError(
-                f"is from an authority with a key of type {key_type}, which the transport grpcio does not support"
+                f"was issued by a CA with a key of type {key_type}, which the transport grpcio does not "
+                "support"
             )
 
 
@@ -179,10 +196,11 @@ def _check_trust_domain(certificate: Certificate, name: str, settings: Security)
     domain = settings.trust_domain or named[0]
     hosts = node_dns_name(name, domain), node_dns_name("", domain)
     if named != [domain] or not {host.lower() for host in hosts} <= {
-        str(one.value).lower() for one in certificate.names
+        str(item.value).lower() for item in certificate.names
     }:
         raise ValueError(
-            f"does not fit the trust domain {domain}: it needs URI:{TRUST_DOMAIN_URI}{domain}, DNS:{hosts[0]} and "
+            f"does not match the trust domain {domain}: it needs URI:{TRUST_DOMAIN_URI}{domain}, "
+            f"DNS:{hosts[0]} and "
             f"DNS:{hosts[1]}, and no other domain (`kvctl cert renew --trust-domain {domain}` adds them)"
         )
 
@@ -191,9 +209,9 @@ def _check_names(certificate: Certificate, name: str) -> None:
     needed = f"it needs URI:kvnode:node:{name}, DNS:{name}.{ANY_NODE} and DNS:{ANY_NODE}"
     if not certificate.names:
         raise ValueError(
-            f"has no alternative names, only a common name: grpcio takes that, grpcurl and all Go clients do not; {needed}"
+            "has only a common name and no subject alternative names, which grpcurl and all Go clients "
+            f"reject; {needed}"
         )
     if (certificate.kind, certificate.name) != ("node", name):
-        raise ValueError(
-            f"is that of {f'{certificate.kind} {certificate.name}' if certificate.kind else 'nobody'}; {needed}"
-        )
+        owner = f"{certificate.kind} {certificate.name}" if certificate.kind else "no kvnode identity"
+        raise ValueError(f"was issued for {owner}; {needed}")

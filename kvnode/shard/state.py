@@ -18,7 +18,7 @@ Rows, by the first byte of their key:
   m                             applied index and term, hash, counters, watermarks
   n                             horizons and counters of transactions and clients
                                 (p, e, c, q, a, m and n are written when the table is frozen)
-  h                             which history this is: the stamp of the log's first entry, or of `kvnode recover` or `restore`
+  h                             which history this is: the stamp of the log's first entry, or of `kvnode force-new-cluster` or `restore`
   v                             the shard's replicas, once they have changed
   g                             in shard 0: the cluster's map
   l + …                         local to this replica, not part of the replicated state: held eventual writes

@@ -143,7 +143,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         )
         new = in_place_of(old, "new", 1)
         assert "is cut off" in restore(half, new, exit_code=65)
-        restore(file, new, "--serve-alone")
+        restore(file, new, "--allow-underreplicated")
         try:
             new.start("n1")
             assert new.cluster_id in harness.await_log(old, "n2", "heartbeat refused")
@@ -159,7 +159,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         kvctl(old, "backup", file)
     new = in_place_of(old, "new", 1)
     for name in (*new.names, "n1"):
-        restore(file, new, "--on-every-node", "--serve-alone", on=name)
+        restore(file, new, "--on-every-node", "--allow-underreplicated", on=name)
     with new:
         kvctl(new, "health", "--wait", 60)
         assert kvctl(new, "get", "k")["value"] == "v"
@@ -169,7 +169,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
         assert not new.node("n1").data_path.exists()
     split = in_place_of(old, "split", 1)
     for name in split.names:
-        restore(file, split, "--serve-alone", on=name)
+        restore(file, split, "--allow-underreplicated", on=name)
     try:
         for name in split.names:
             split.start(name)

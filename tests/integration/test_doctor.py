@@ -42,13 +42,13 @@ def examine(cluster: Playground, name: str, *more: str) -> dict[str, dict[str, A
     assert done.stderr == ""
     told = json.loads(done.stdout)
     assert done.returncode == (1 if told["problems"] else 0)
-    assert told["problems"] == sum(finding["level"] == "problem" for finding in told["findings"])
+    assert told["problems"] == sum(finding["severity"] == "problem" for finding in told["findings"])
     return {finding["name"]: finding for finding in told["findings"]}
 
 
 def outcome(found: dict[str, dict[str, Any]]) -> dict[str, str]:
     """How each check went that the test has a say in."""
-    return {name: finding["level"] for name, finding in found.items() if name not in OF_THE_MACHINE}
+    return {name: finding["severity"] for name, finding in found.items() if name not in OF_THE_MACHINE}
 
 
 def test_doctor_beside_a_healthy_cluster_finds_nothing_wrong(cluster: Playground) -> None:
@@ -65,7 +65,10 @@ def test_doctor_beside_a_healthy_cluster_finds_nothing_wrong(cluster: Playground
         }, found
         assert found["configuration"]["found"].startswith("log.level is debug")
         assert f"in use by process {pids[name]}" in found["data directory"]["found"]
-        assert f"{cluster.node(name).address} is this node's: kvnode {__version__}" in found["port"]["found"]
+        assert (
+            f"{cluster.node(name).address} is in use by this node: kvnode {__version__}"
+            in found["port"]["found"]
+        )
         assert f"(of process {pids[name]})" in found["open files"]["found"]
         assert "writes of 4 KiB: p50 " in found["sync latency"]["found"]
         assert sorted(path.name for path in cluster.node(name).data_path.glob("*doctor*")) == []
@@ -78,7 +81,7 @@ def test_doctor_of_and_beside_a_stopped_node_says_so(cluster: Playground) -> Non
     cluster.stop("n3")
     beside = examine(cluster, "n1")
     assert outcome(beside)["peer n3"] == "warning"
-    assert "refuses connections" in beside["peer n3"]["found"]
+    assert "connection refused" in beside["peer n3"]["found"]
     assert "Start n3" in beside["peer n3"]["advice"]
     assert outcome(beside)["peer n2"] == "ok"
     before = {path: path.stat().st_mtime_ns for path in cluster.node("n3").data_path.rglob("*")}
@@ -97,13 +100,13 @@ def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster
     with start_cluster(1) as foreign:
         address = foreign.node("n1").address
         found = examine(cluster, "n1", "--cluster.members.n2", address)
-    assert found["peer n2"]["level"] == "problem"
+    assert found["peer n2"]["severity"] == "problem"
     assert found["peer n2"]["found"].startswith(f"{address}: node n1 of cluster ")
-    assert "nodes of two clusters refuse each other" in found["peer n2"]["advice"]
+    assert "nodes of different clusters reject each other" in found["peer n2"]["advice"]
     assert "n2" not in found["clocks of peers"]["found"]
     assert (
         found["addresses"]["found"]
-        == f"the cluster map has n2 at {cluster.node('n2').address}, cluster.members.n2 is {address}"
+        == f"the cluster map has n2 at {cluster.node('n2').address}, but cluster.members.n2 is {address}"
     )
 
 
@@ -113,9 +116,9 @@ def test_doctor_of_a_node_whose_port_is_taken_names_the_process(cluster: Playgro
     host, _, port = cluster.node("n3").address.rpartition(":")
     with socket.create_server((host, int(port))):
         found = examine(cluster, "n3")
-    assert found["port"]["level"] == "problem"
-    assert f"is taken by process {os.getpid()} (" in found["port"]["found"]
-    assert "give this node another port" in found["port"]["advice"]
+    assert found["port"]["severity"] == "problem"
+    assert f"is in use by process {os.getpid()} (" in found["port"]["found"]
+    assert "change its port" in found["port"]["advice"]
 
 
 def test_doctor_of_a_node_with_a_newer_format_says_which_release_reads_it(cluster: Playground) -> None:
@@ -128,7 +131,7 @@ def test_doctor_of_a_node_with_a_newer_format_says_which_release_reads_it(cluste
         found = examine(cluster, "n3")
     finally:
         mark.write_text(ours)
-    assert found["data format"]["level"] == "problem"
+    assert found["data format"]["severity"] == "problem"
     assert "has data format 9" in found["data format"]["found"]
     assert "Install kvnode 9.1.0" in found["data format"]["advice"]
     assert not {"identity", "log", "store"} & set(found)

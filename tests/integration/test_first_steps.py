@@ -58,7 +58,9 @@ def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path
     exit_code, printed = run(f"{stop_nodes}\n{commands}kvctl cert list orders", tmp_path)
     assert exit_code == 0, printed
     findings = json.loads((tmp_path / "doctor.json").read_text())["findings"]
-    assert [one for one in findings if one["level"] == "problem" and one["name"] not in OF_THE_MACHINE] == []
+    assert [
+        one for one in findings if one["severity"] == "problem" and one["name"] not in OF_THE_MACHINE
+    ] == []
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 
 

@@ -1,4 +1,4 @@
-"""Most disks are lost for good: `kvnode recover`, and the way back to three nodes, as the messages say it."""
+"""Most disks are lost for good: `kvnode force-new-cluster`, and the way back to three nodes, as the messages say it."""
 
 from __future__ import annotations
 
@@ -68,12 +68,15 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         n2 = cluster.node("n2")
 
         before = log_of(n1.data_path)
-        command = ("recover", "--config", str(n1.config_path))
+        command = ("force-new-cluster", "--config", str(n1.config_path))
         explained = run("kvnode", *command)
-        assert "n1 would go on alone with what it has: 8 of 8 shards" in explained
-        assert f"Nothing was changed. To do it: kvnode recover … --yes {cluster.cluster_id}" in explained
+        assert "n1 would become a one-node cluster. It has 8 of 8 shards" in explained
+        assert (
+            f"Nothing was changed. To proceed: kvnode force-new-cluster … --yes {cluster.cluster_id}"
+            in explained
+        )
         assert log_of(n1.data_path) == before
-        assert "Done. Start n1 as ever" in run("kvnode", *command, "--yes", cluster.cluster_id)
+        assert "Done. Start n1 as usual" in run("kvnode", *command, "--yes", cluster.cluster_id)
 
         cluster.start("n1")
         cluster.wait_serving()

@@ -39,14 +39,17 @@ async def await_line(cluster: Playground, names: list[str], text: str, cause: Ca
     )
 
 
-async def reload(cluster: Playground, plain: str, writers: harness.Writers) -> None:
+async def reload(cluster: Playground, tls_mode: str, writers: harness.Writers) -> None:
     """One node after the other, with writes in between."""
     await asyncio.to_thread(
-        Playground.create, cluster.directory, settings=SETTINGS | {"security.plain": plain}
+        Playground.create, cluster.directory, settings=SETTINGS | {"security.tls_mode": tls_mode}
     )
     for node in cluster.nodes:
         await await_line(
-            cluster, [node.name], f"security.plain = '{plain}'", partial(os.kill, node.pid, signal.SIGHUP)
+            cluster,
+            [node.name],
+            f"security.tls_mode = '{tls_mode}'",
+            partial(os.kill, node.pid, signal.SIGHUP),
         )
         await writers.progress(5)
 
@@ -63,16 +66,16 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
         async with AsyncExitStack() as stack:
             plain = await stack.enter_async_context(kvclient.connect(uri))
             async with harness.Writers(plain, "plain") as before:
-                await reload(cluster, "use", before)
-                await reload(cluster, "accept", before)
+                await reload(cluster, "allow", before)
+                await reload(cluster, "prefer", before)
             kv = await stack.enter_async_context(kvclient.connect(uri, credentials=admin))
             old = await stack.enter_async_context(async_channel(transport, cluster.endpoints[0], (), admin))
             health = old.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=600)
             await health.read()
             changes = await stack.enter_async_context(kv.watch(prefix="last"))
             async with harness.Writers(kv, "secure") as after:
-                await reload(cluster, "refuse", after)
-                with pytest.raises(errors.Unauthenticated, match="only with TLS"):
+                await reload(cluster, "require", after)
+                with pytest.raises(errors.Unauthenticated, match="requires TLS"):
                     await plain.get("k")
                 for step in (authority.trust, authority.sign, authority.retire):
                     await await_line(cluster, cluster.names, "certificates reloaded", step)

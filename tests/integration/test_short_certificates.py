@@ -32,7 +32,7 @@ def test_health_follows_the_share_of_the_lifetime_that_is_left(
         assert kvctl(cluster, "health", "--wait", 30)["warnings"] == []
         give(1 / 10)
         harness.await_log(cluster, "n1", "ends in 2 hours")
-        assert "n1: the certificate of the node ends in 2 hours" in kvctl(cluster, "health")["warnings"][0]
+        assert "n1: the node certificate ends in 2 hours" in kvctl(cluster, "health")["warnings"][0]
         give(1 / 50)
         harness.await_log(cluster, "n1", " minutes: kvctl cert renew")
         assert " minutes: kvctl cert renew" in kvctl(cluster, "health", exit_code=4)["problems"][0]

@@ -57,7 +57,7 @@ def in_restored_cluster(
     nodes: int = 1,
     shards: int = 1,
     on: Sequence[str] = ("n1",),
-    serves_alone: bool = False,
+    allow_underreplicated: bool = False,
 ) -> Any:
     """Restore the backup on the nodes `on`, start these, and return the result of `work`. The other nodes are empty."""
     loop = SimulatedLoop("restored")
@@ -80,7 +80,7 @@ def in_restored_cluster(
             config = stand.config_of(name)
             now_ms = EPOCH_MS + LATER_MS
             cluster_map = restore.first_map(
-                config, backup.header, f"{name}-restored", history, now_ms, serves_alone, False
+                config, backup.header, f"{name}-restored", history, now_ms, allow_underreplicated, False
             )
             restore.restore(
                 config, cluster_map, backup.header, backup.chunks, machine.disk, machine.store, now_ms

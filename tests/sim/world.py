@@ -55,7 +55,7 @@ class World:
     ) -> None:
         """`leader_lease`: whether leaders have leases; None: as the seed says. `spares`: machines that may join later.
         `is_founded`: whether the nodes begin with the cluster's first map; else they found it by themselves.
-        `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases.
+        `clocks_keep_bound`: they drift within `clock.drift_max`, also without leaders' leases.
         `is_successor`: the cluster replaces a lost one, an hour after that one began and under another id."""
         self._clocks_keep_bound = clocks_keep_bound
         self._numbers = [
@@ -147,7 +147,7 @@ class World:
         rng = self.loop.random(f"monotonic clock {name}")
         election = self.config.election
         is_bounded = election.leader_lease or self._clocks_keep_bound
-        drift = election.clock_drift_max if is_bounded else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
+        drift = self.config.clock.drift_max if is_bounded else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
         return 1.0 + rng.uniform(-drift, drift) * 0.999, rng.uniform(0.0, 1e5)
 
     # ---- the world's own time ---------------------------------------------------------------------------------------

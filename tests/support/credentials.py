@@ -19,4 +19,4 @@ def config_with(directory: Path) -> Config:
 def diagnosis(directory: Path) -> str:
     """Return the warnings and problems that the doctor reports."""
     found = check_certificates(look(config_with(directory), "", None))
-    return "; ".join(f"{one.level}: {one.found} {one.advice}" for one in found if one.level != "ok")
+    return "; ".join(f"{one.severity}: {one.found} {one.advice}" for one in found if one.severity != "ok")

@@ -75,9 +75,9 @@ def state_of(directory: Path) -> dict[str, tuple[int, int, bytes]]:
     return {str(path): (path.stat().st_size, path.stat().st_mtime_ns, path.read_bytes()) for path in files}
 
 
-def levels(findings: Iterable[Finding]) -> list[tuple[str, Severity]]:
+def severities(findings: Iterable[Finding]) -> list[tuple[str, Severity]]:
     """Names and levels alone."""
-    return [(finding.name, finding.level) for finding in findings]
+    return [(finding.name, finding.severity) for finding in findings]
 
 
 def node_shards(name: str, address: str, uid: str = "uid", **fields: Any) -> cluster_pb2.NodeShards:

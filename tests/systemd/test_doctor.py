@@ -34,9 +34,9 @@ def test_doctor_beside_a_service_looks_with_its_users_eyes(host: Deployment) -> 
         "open files",
     )
     for name in good:
-        assert found[name]["level"] == "ok", found[name]
+        assert found[name]["severity"] == "ok", found[name]
     assert found["data directory"]["found"] == (
-        f"/var/lib/kvnode/n1 of user kvnode, looked at by root, in use by process {pid}"
+        f"/var/lib/kvnode/n1 for user kvnode, checked by root, in use by process {pid}"
     )
     assert f"(of process {pid})" in found["open files"]["found"]
     assert host.pid("n1") == pid
@@ -49,11 +49,11 @@ def test_doctor_of_a_stopped_service_finds_what_would_keep_it_from_starting(host
     host.start_all()
     host.stop("n3")
     found = _examine(host, "n3")
-    assert [found[name]["level"] for name in ("identity", "log", "store", "port")] == ["ok"] * 4
+    assert [found[name]["severity"] for name in ("identity", "log", "store", "port")] == ["ok"] * 4
     machine.run("chown", "root:root", "/var/lib/kvnode/n3/ballast", "/etc/kvnode/n3.toml")
     try:
         ill = machine.run(*DOCTOR, "/etc/kvnode/n3.toml", check=False)
-        told = [finding for finding in json.loads(ill.stdout)["findings"] if finding["level"] == "problem"]
+        told = [finding for finding in json.loads(ill.stdout)["findings"] if finding["severity"] == "problem"]
     finally:
         machine.run("chgrp", "kvnode", "/etc/kvnode/n3.toml")
     assert [finding["name"] for finding in told][:2] == ["configuration", "data directory"]
@@ -67,5 +67,5 @@ def test_doctor_before_the_first_start_expects_the_units_user(host: Deployment) 
     """Nothing of the node is there yet: the unit will make its directory, for the user that it names."""
     host.write_configuration("fresh", alone_at="127.0.0.1:7409")
     found = _examine(host, "fresh")
-    assert "a unit with StateDirectory= does" in found["data directory"]["found"]
-    assert found["port"]["level"] == "ok"
+    assert "a systemd unit with StateDirectory= creates it" in found["data directory"]["found"]
+    assert found["port"]["severity"] == "ok"

@@ -23,7 +23,7 @@ from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, servin
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a node that a busy machine delays from being reported as silent."""
-    monkeypatch.setattr(probe, "ASK_MAX", 60.0)
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 60.0)
 
 
 @pytest.fixture
@@ -105,17 +105,17 @@ async def test_port_without_a_listener_is_refused() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         answer = await ask(f"127.0.0.1:{bound.getsockname()[1]}", "kvwire")
-    assert answer == ProbeFailure("refuses connections: nothing listens there", is_refused=True)
+    assert answer == ProbeFailure("connection refused: nothing listens there", is_refused=True)
 
 
 async def test_listener_that_says_nothing_is_given_up_in_time(
     listening: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is somebody, and no kvnode; the doctor does not hang."""
-    monkeypatch.setattr(probe, "ASK_MAX", 0.2)
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT", 0.2)
     answer = await ask(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
-    assert answer.reason.startswith("connected, but nothing of kvnode answers within")
+    assert answer.reason.startswith("connected, but got no kvnode response within")
     assert answer.is_other
 
 
@@ -124,7 +124,7 @@ async def test_server_of_something_else_is_said_to_be_that() -> None:
     async with serving(None) as address:
         answer = await ask(address, "kvwire")
     assert isinstance(answer, ProbeFailure)
-    assert answer.reason.startswith("connected, but nothing of kvnode answers (UNIMPLEMENTED")
+    assert answer.reason.startswith("connected, but got no kvnode response (UNIMPLEMENTED")
     assert answer.is_other
 
 
@@ -141,7 +141,7 @@ async def test_peer_that_speaks_no_grpc_is_said_to_be_something_else() -> None:
         answer = await ask(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
     assert answer.is_other
-    assert "nothing of kvnode answers (UNAVAILABLE" in answer.reason
+    assert "got no kvnode response (UNAVAILABLE" in answer.reason
 
 
 async def test_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

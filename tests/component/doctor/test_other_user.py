@@ -37,18 +37,18 @@ def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
     """Root may do everything; what counts is what the service's user may."""
     missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
     (found,) = check_directory(missing)
-    assert found.level == Severity.WARNING
-    assert f"{open_path}/n1 is not there, and nobody may not make it in {open_path}" in found.found
+    assert found.severity == Severity.WARNING
+    assert f"{open_path}/n1 does not exist, and nobody may not create it in {open_path}" in found.found
     assert f"install -d -o nobody -m 700 {open_path}/n1" in found.advice
     (open_path / "n1").mkdir(mode=0o700)
     (found,) = check_directory(missing)
-    assert (found.level, "nobody may not write there" in found.found) == (Severity.PROBLEM, True)
+    assert (found.severity, "nobody may not write there" in found.found) == (Severity.PROBLEM, True)
     os.chown(open_path / "n1", NOBODY, NOBODY)
     (found,) = check_directory(missing)
     assert found == (
         "data directory",
         Severity.OK,
-        f"{open_path}/n1 of user nobody, looked at by root, not in use",
+        f"{open_path}/n1 for user nobody, checked by root, not in use",
         "",
     )
 
@@ -61,7 +61,7 @@ def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path
     path.chmod(0o600)
     subject = replace(make_subject(open_path), config_path=str(path), uid=65534)
     (found,) = check_readable(subject)
-    assert found.level == Severity.PROBLEM
+    assert found.severity == Severity.PROBLEM
     assert f"{path} cannot be read by nobody" in found.found
     path.chmod(0o644)
     assert check_readable(subject) == []

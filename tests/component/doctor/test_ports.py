@@ -64,7 +64,7 @@ def test_port_that_is_free_is_fine_and_stays_free(tmp_path: Path) -> None:
     address = free_address()
     sockets = addresses.listen(addresses.parse(address), reuse_port=False)  # a node between bind and listen
     found = check_port(subject_at(address, tmp_path), SILENT)
-    assert (found.level, found.found) == (Severity.OK, f"{address} is free")
+    assert (found.severity, found.found) == (Severity.OK, f"{address} is free")
     for sock in sockets:
         sock.listen()
         sock.close()
@@ -73,15 +73,15 @@ def test_port_that_is_free_is_fine_and_stays_free(tmp_path: Path) -> None:
 def test_port_that_is_free_although_the_node_runs_is_warned_about(tmp_path: Path) -> None:
     """It starts just now, or listens where its old configuration said."""
     found = check_port(subject_at(free_address(), tmp_path, pid=17), SILENT)
-    assert found.level == Severity.WARNING
-    assert "although process 17 has the data directory" in found.found
+    assert found.severity == Severity.WARNING
+    assert "although process 17 holds the data directory" in found.found
 
 
 def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_path: Path) -> None:
     """Who listens is found in /proc: here it is this very process."""
     found = check_port(subject_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
-    assert found.level == Severity.PROBLEM
-    assert f"{taken} is taken by process {os.getpid()} (" in found.found
+    assert found.severity == Severity.PROBLEM
+    assert f"{taken} is in use by process {os.getpid()} (" in found.found
     assert holder_of_port(free_address()) == ""
     port = taken.rpartition(":")[2]
     assert holder_of_port(f"192.0.2.1:{port}") == "", "it listens elsewhere, on the same port"
@@ -89,43 +89,43 @@ def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("answer", "level", "words"),
+    ("answer", "severity", "words"),
     [
-        (OWN, Severity.OK, f"10.0.0.1:7401 is this node's: kvnode {__version__}, up for 2 h"),
-        (OWN._replace(name="n2"), Severity.PROBLEM, "taken by process 5 (x): node n2 of cluster orders"),
+        (OWN, Severity.OK, f"10.0.0.1:7401 is in use by this node: kvnode {__version__}, up for 2 h"),
+        (OWN._replace(name="n2"), Severity.PROBLEM, "in use by process 5 (x): node n2 of cluster orders"),
         (
             OWN._replace(cluster_id="play"),
             Severity.PROBLEM,
-            "taken by process 5 (x): node n1 of cluster play",
+            "in use by process 5 (x): node n1 of cluster play",
         ),
         (
             ProbeFailure("says nothing"),
             Severity.PROBLEM,
-            "taken by process 5 (x), and no kvnode answers there: says nothing",
+            "in use by process 5 (x), and no kvnode responds there: says nothing",
         ),
     ],
 )
 def test_port_that_is_held_is_this_nodes_or_somebody_elses(
-    tmp_path: Path, answer: ProbeResult | ProbeFailure, level: Severity, words: str
+    tmp_path: Path, answer: ProbeResult | ProbeFailure, severity: Severity, words: str
 ) -> None:
     """Only the node itself, of the same cluster, may have it."""
     found = judge_holder(make_subject(tmp_path).config, answer, "process 5 (x)")
-    assert (found.level, words in found.found) == (level, True), found
+    assert (found.severity, words in found.found) == (severity, True), found
 
 
 def test_port_of_a_node_that_waits_to_be_taken_in_is_its_own(taken: str, tmp_path: Path) -> None:
     """It says so, and not which node it is: that it runs is known by its data directory."""
     waits = ProbeFailure("this node serves nothing yet", is_new=True)
-    levels = [check_port(subject_at(taken, tmp_path, pid), waits).level for pid in (17, 0)]
-    assert levels == [Severity.OK, Severity.PROBLEM]
+    severities = [check_port(subject_at(taken, tmp_path, pid), waits).severity for pid in (17, 0)]
+    assert severities == [Severity.OK, Severity.PROBLEM]
 
 
 def test_port_at_an_address_of_another_host_is_a_problem(tmp_path: Path) -> None:
     """192.0.2.0/24 is nobody's (RFC 5737)."""
     found = check_port(subject_at("192.0.2.1:7401", tmp_path), SILENT)
-    assert (found.level, found.found) == (
+    assert (found.severity, found.found) == (
         Severity.PROBLEM,
-        "192.0.2.1:7401 is not an address of this host, now",
+        "192.0.2.1:7401 is not currently an address of this host",
     )
 
 
@@ -133,7 +133,7 @@ def test_port_for_root_only_is_a_problem_for_another_user(tmp_path: Path) -> Non
     """Root could bind it, the service cannot."""
     subject = replace(subject_at("127.0.0.1:7", tmp_path), uid=12345)
     found = check_port(subject, SILENT)
-    assert found.level == Severity.PROBLEM
+    assert found.severity == Severity.PROBLEM
     assert bind("127.0.0.1:7") is not None or "only root may listen there" in found.found
 
 
@@ -155,7 +155,7 @@ async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Pat
         assert (await check_ports(subject, SILENT))[1] == (
             "metrics port",
             Severity.OK,
-            f"{address} is this node's",
+            f"{address} is in use by this node",
             "",
         )
         other = replace(
@@ -165,7 +165,7 @@ async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Pat
             ),
         )
         found = (await check_ports(other, SILENT))[1]
-        assert (found.level, f"{address} is taken by node n1" in found.found) == (Severity.PROBLEM, True)
+        assert (found.severity, f"{address} is in use by node n1" in found.found) == (Severity.PROBLEM, True)
 
 
 async def test_metrics_port_of_a_stranger_is_a_problem(
@@ -174,7 +174,7 @@ async def test_metrics_port_of_a_stranger_is_a_problem(
     """One that does not answer is given up in time."""
     monkeypatch.setattr("kvnode.doctor.ports.METRICS_MAX", 0.1)
     _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=taken), SILENT)
-    assert found.level == Severity.PROBLEM
+    assert found.severity == Severity.PROBLEM
     assert f"process {os.getpid()}" in found.found
 
 
@@ -182,7 +182,7 @@ async def test_metrics_port_that_is_free_or_any_is_fine(tmp_path: Path) -> None:
     """Port 0 is always free."""
     for listen in (free_address(), "127.0.0.1:0"):
         _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=listen), SILENT)
-        assert found.level == Severity.OK
+        assert found.severity == Severity.OK
 
 
 @pytest.mark.parametrize(

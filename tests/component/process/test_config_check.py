@@ -40,8 +40,11 @@ def test_check_of_a_usable_configuration_changes_nothing(check: list[str], tmp_p
     ("flags", "message"),
     [
         ("--security.credentials missing", "security.credentials"),
-        ("--security.credentials authority/n2", "is that of node n2"),
-        ("--node.listen 192.0.2.1:7401 --security.allow_insecure true", "not an address of this host"),
+        ("--security.credentials authority/n2", "was issued for node n2"),
+        (
+            "--node.listen 192.0.2.1:7401 --security.allow_insecure true",
+            "not currently an address of this host",
+        ),
         ("--metrics.listen 192.0.2.1:9401", "correct metrics.listen"),
         ("--node.data_dir file", "is not a directory"),
         ("--node.data_dir file/below", "cannot be created"),

@@ -27,17 +27,17 @@ UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
     [
         (
             OSError(errno.EADDRINUSE, "x"),
-            "the address is already in use: stop that process, or change node.listen",
+            "the address is already in use: stop the process that uses it, or change node.listen",
         ),
         (
             OSError(errno.EADDRNOTAVAIL, "x"),
-            "it is not an address of this host, now: correct node.listen, or start",
+            "it is not currently an address of this host: correct node.listen, or start",
         ),
         (PermissionError(errno.EACCES, "x"), "give the unit CAP_NET_BIND_SERVICE"),
         (OSError(errno.EMFILE, "x"), "too many open files: raise the limit of open files (LimitNOFILE=65536"),
         (UNKNOWN, "the name does not resolve (Name or service not known): correct node.listen"),
-        (OSError(errno.ENOBUFS, "No buffer space"), "No buffer space; see node.listen"),
-        (RuntimeError("in gRPC's words"), "in gRPC's words; see node.listen"),
+        (OSError(errno.ENOBUFS, "No buffer space"), "No buffer space; check node.listen"),
+        (RuntimeError("in gRPC's words"), "in gRPC's words; check node.listen"),
     ],
 )
 def test_address_that_cannot_be_had_is_refused_with_what_to_do(error: Exception, words: str) -> None:

@@ -155,7 +155,9 @@ async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: P
             node, Issued("admin", orders).credentials(orders, ROOT)
         )
     (tmp_path / "tls.crt").write_bytes(own.pem)
-    assert any("beside an intermediate" in one.found for one in check_certificates(look(config, "", None)))
+    assert any(
+        "in addition to an intermediate" in one.found for one in check_certificates(look(config, "", None))
+    )
 
 
 async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate(
@@ -272,7 +274,7 @@ async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path)
 
         before = [config_of(directory)]
         await step(adopting)
-        with pytest.raises(ConfigError, match="does not fit the trust domain orders"):
+        with pytest.raises(ConfigError, match="does not match the trust domain orders"):
             node.certificates.configure(required)
         await step(adopting, renews=True)
         renewed = Credentials.read(authority.issue("user", "admin"))
@@ -298,17 +300,17 @@ async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
     [
         ((ORDERS,), "", {}, ""),
         ((ORDERS,), "orders", {"trust_domain": "orders"}, ""),
-        ((ROOT,), "", {}, "contains 'CN=root', which may also vouch for other clusters"),
-        ((ROOT, ORDERS), "orders", {"trust_domain": "orders"}, "every authority below it can issue"),
-        ((ORDERS, BILLING), "", {}, "another intermediate authority, 'CN=billing'"),
-        ((ORDERS,), "orders", {}, "certificates that name none also count"),
+        ((ROOT,), "", {}, "contains 'CN=root', which may also sign for other clusters"),
+        ((ROOT, ORDERS), "orders", {"trust_domain": "orders"}, "every CA below it can issue"),
+        ((ORDERS, BILLING), "", {}, "another intermediate CA, 'CN=billing'"),
+        ((ORDERS,), "orders", {}, "certificates without a trust domain are also accepted"),
         (
             (ORDERS,),
             "",
             {"trust_domain": "orders", "trust_domain_required": "false"},
-            "no trust domain still count",
+            "without a trust domain are still accepted",
         ),
-        ((ORDERS,), "billing", {"trust_domain": "orders"}, "does not fit the trust domain orders"),
+        ((ORDERS,), "billing", {"trust_domain": "orders"}, "does not match the trust domain orders"),
     ],
 )
 def test_doctor_reports_more_trust_than_the_cluster_needs(
@@ -316,5 +318,5 @@ def test_doctor_reports_more_trust_than_the_cluster_needs(
 ) -> None:
     """It reports nothing if ca.crt holds only the cluster's own intermediate."""
     config = config_of(Issued("n1", ORDERS, trust_domain=domain).write(tmp_path, *trusted), **security)
-    found = [one.found for one in check_certificates(look(config, "", None)) if one.level != "ok"]
+    found = [one.found for one in check_certificates(look(config, "", None)) if one.severity != "ok"]
     assert [words in one for one in found] == ([True] if words else [])

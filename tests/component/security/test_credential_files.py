@@ -194,9 +194,9 @@ def test_grpcio_node_rejects_an_authority_whose_key_grpcio_lacks(tmp_path: Path)
     Issued("n1", Issued("authority", key_type="Ed25519")).write(tmp_path)
     Tls(config)
     Issued("n1", Issued("authority", key_type="Ed448")).write(tmp_path)
-    with pytest.raises(ConfigError, match="authority with a key of type Ed448"):
+    with pytest.raises(ConfigError, match="CA with a key of type Ed448"):
         Tls(config)
-    assert diagnosis(tmp_path).startswith("warning: the authority of tls.crt has a key of type Ed448")
+    assert diagnosis(tmp_path).startswith("warning: the CA of tls.crt has a key of type Ed448")
 
 
 def test_authority_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> None:

@@ -51,7 +51,7 @@ class Holders:
 
     def inherit(self, ttls: Mapping[bytes, float]) -> None:
         """Take over the keys of a lost cluster. `ttls` has the seconds that were left to each, by its value."""
-        drift = self._world.config.election.clock_drift_max
+        drift = self._world.config.clock.drift_max
         self._not_before.update({value: ttl / (1 + drift) for value, ttl in ttls.items()})
 
     def start(self) -> None:
@@ -134,7 +134,7 @@ class Holders:
         if lease is not None:
             self._leases[value] = lease, current_group()
         elif ttl:
-            self._not_before[value] = world.loop.now + ttl / (1 + world.config.election.clock_drift_max)
+            self._not_before[value] = world.loop.now + ttl / (1 + world.config.clock.drift_max)
         return value
 
     # ---- what they do -----------------------------------------------------------------------------------------------

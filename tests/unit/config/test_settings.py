@@ -15,7 +15,7 @@ from pydantic import ValidationError
 
 from kvcommon.transport import TRANSPORTS
 from kvnode.config.settings import Cluster, Config, ConfigError, Node
-from kvnode.config.sources import _OF_KUBERNETES
+from kvnode.config.sources import _KUBERNETES_VARIABLE
 from kvnode.process.command import main, split_settings
 
 MEMBERS = {"n1": "127.0.0.1:7401", "n2": "127.0.0.1:7402", "n3": "127.0.0.1:7403"}
@@ -158,7 +158,7 @@ def test_config_with_one_underscore_where_two_belong_names_the_right_variable(
 ) -> None:
     """It would set nothing, and nobody would know."""
     (problem,) = problems(file, environ={name: "1"})
-    assert problem.startswith(f"{name}: sets nothing;")
+    assert problem.startswith(f"{name}: unknown variable;")
     assert problem.endswith(f"did you mean {meant}?")
 
 
@@ -183,7 +183,7 @@ def test_config_in_a_pod_beside_services_called_like_it_ignores_their_variables(
     }
     assert Config.load(file, {}, ours) == Config.load(file, {}, {})
     settings = [f"{section}_{field}" for section, fields in Config.load(file, {}, {}) for field, _ in fields]
-    assert not [setting for setting in settings if _OF_KUBERNETES.fullmatch(setting.upper())]
+    assert not [setting for setting in settings if _KUBERNETES_VARIABLE.fullmatch(setting.upper())]
 
 
 def test_config_file_with_a_byte_order_mark_is_read(file: Path) -> None:
@@ -273,7 +273,7 @@ def test_config_with_contradictions_names_the_field(file: Path, flags: dict[str,
         ("storage.segment_size_bytes", "64MB"),
         ("storage.flush_interval_s", "nan"),
         ("storage.flush_interval_s", "0"),
-        ("election.clock_drift_max", "0.5"),
+        ("clock.drift_max", "0.5"),
         ("tracing.otlp_endpoint", "localhost:4317"),
         ("election.timeout_ms_min.x", "5"),
     ],
@@ -286,7 +286,7 @@ def test_config_with_a_bad_value_names_its_path(file: Path, setting: str, value:
 def test_config_with_a_truth_for_a_number_is_refused(file: Path) -> None:
     """`shards = true` is a mistake, though Python would take it for 1."""
     (problem,) = problems(extended(file, "[replication]\nentries_retained = true\n"))
-    assert problem.startswith("replication.entries_retained: must be a number or text, not True")
+    assert problem.startswith("replication.entries_retained: must be a number or a string, not True")
 
 
 @pytest.mark.parametrize("text", ["[node", "name = 1", "\xff"])
@@ -450,7 +450,7 @@ def test_secret_is_never_shown(file: Path, tmp_path: Path, capsys: pytest.Captur
     assert "hunter2" not in shown + repr(Config.load(file, {}, {}))
     found = problems(file, {"tracing.otlp_headers": "Bearer hunter2"})
     assert found == (
-        'tracing.otlp_headers: must be empty, or pairs as "name=value,name=value", names in lower case '
+        'tracing.otlp_headers: must be empty or have the form "name=value,name=value" with lowercase names '
         "(from flag --tracing.otlp_headers)",
     )
 

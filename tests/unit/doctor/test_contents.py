@@ -22,9 +22,9 @@ from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import (
     MEMBERS,
     alone,
-    levels,
     make_config,
     make_subject,
+    severities,
     state_of,
     stopped_node,
 )
@@ -45,7 +45,7 @@ def test_contents_of_a_stopped_node_are_whole_and_untouched(tmp_path: Path) -> N
     stopped_node(tmp_path, ENTRIES)
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == FINE
+    assert severities(found) == FINE
     assert found[1].found == "node n1 of cluster orders, incarnation 1"
     assert found[2].found.startswith("40 records in ")
     assert state_of(tmp_path) == before
@@ -56,7 +56,7 @@ def test_contents_of_a_node_that_runs_are_not_read(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     flip(tmp_path / "log-0000000000000001", 600)
     found = check_contents(make_subject(tmp_path), is_running=True)
-    assert levels(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
+    assert severities(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
 
 
 def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: Path) -> None:
@@ -74,9 +74,9 @@ def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: P
         found = check_contents(make_subject(tmp_path), is_running=False, clock=clock)
     finally:
         os.close(started[0])
-    assert levels(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
+    assert severities(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
     assert Severity.PROBLEM in [
-        finding.level for finding in check_contents(make_subject(tmp_path), is_running=False)
+        finding.severity for finding in check_contents(make_subject(tmp_path), is_running=False)
     ]
 
 
@@ -89,7 +89,7 @@ def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
     ]
     assert not list(tmp_path.iterdir())
     (none,) = check_contents(make_subject(tmp_path / "n1"), is_running=False)
-    assert none.level == Severity.SKIPPED
+    assert none.severity == Severity.SKIPPED
     assert not list(tmp_path.iterdir())
 
 
@@ -98,7 +98,7 @@ def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "FORMAT").write_text("kvnode data format 9\nwritten by kvnode 9.9.9\n")
     (found,) = check_contents(make_subject(tmp_path), is_running=False)
-    assert (found.name, found.level) == ("data format", Severity.PROBLEM)
+    assert (found.name, found.severity) == ("data format", Severity.PROBLEM)
     assert "has data format 9" in found.found
     assert "Install kvnode 9.9.9" in found.advice
 
@@ -115,7 +115,7 @@ def test_contents_of_somebody_else_are_a_problem(tmp_path: Path, identity: Ident
     """The words of a start, the advice apart."""
     stopped_node(tmp_path, ENTRIES, identity)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [FINE[0], ("identity", Severity.PROBLEM), *FINE[2:]]
+    assert severities(found) == [FINE[0], ("identity", Severity.PROBLEM), *FINE[2:]]
     assert words in found[1].found
     assert found[1].advice.startswith("Use another data directory")
 
@@ -126,12 +126,12 @@ def test_contents_of_a_node_that_no_cluster_has_taken_in_are_fine_and_its_member
     """It was started, waits or waited, and has nothing but its id: for the cluster that is an empty directory."""
     stopped_node(tmp_path, identity=Identity("orders", "", "uid", 0, 8))
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == FINE
-    assert found[1].found == "for n1 of cluster orders, which has not taken it in yet"
+    assert severities(found) == FINE
+    assert found[1].found == "node n1, which has not joined cluster orders yet"
     strangers = ProbeResult("orders", "n2", "1", {"n2": MEMBERS["n2"]}, 8, 1.0, 0.0, 0.0)
     for path in (tmp_path, tmp_path / "none"):
         *_, last = check_contents(make_subject(path), is_running=False, cluster=strangers)
-        assert (last.name, last.level) == ("membership", Severity.PROBLEM)
+        assert (last.name, last.severity) == ("membership", Severity.PROBLEM)
         assert last.advice.endswith("kvctl node add n1=10.0.0.1:7401")
 
 
@@ -139,9 +139,9 @@ def test_contents_of_a_member_that_would_not_find_its_cluster_again_are_warned_a
     """The map in its data directory has others, and its configuration nobody."""
     stored = NodeRecord(MAP_RECORD, founded(make_config()).SerializeToString())
     stopped_node(tmp_path, [stored])
-    assert levels(check_contents(make_subject(tmp_path), is_running=False)) == FINE
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
     subject = replace(make_subject(tmp_path), config=alone(make_config(tmp_path)))
-    assert levels(check_contents(subject, is_running=False)) == [*FINE, ("membership", Severity.WARNING)]
+    assert severities(check_contents(subject, is_running=False)) == [*FINE, ("membership", Severity.WARNING)]
 
 
 def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> 
     flip(segment, 600)
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [FINE[0], ("log", Severity.PROBLEM)]
+    assert severities(found) == [FINE[0], ("log", Severity.PROBLEM)]
     assert "log file log-0000000000000001 is damaged at byte 512" in found[1].found
     assert "restore the whole data directory" in found[1].advice
     assert state_of(tmp_path) == before
@@ -165,7 +165,7 @@ def test_log_with_a_torn_tail_is_fine_and_stays_torn(tmp_path: Path) -> None:
     end = -(-len(data.rstrip(b"\0")) // 512) * 512
     segment.write_bytes(data[:end] + b"kvL1" + bytes(len(data) - end - 4))
     before = state_of(tmp_path)
-    assert levels(check_contents(make_subject(tmp_path), is_running=False)) == FINE
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
     assert state_of(tmp_path) == before
 
 
@@ -173,7 +173,7 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     """A store from an older copy than the log: entries between are missing."""
     stopped_node(tmp_path, ENTRIES[10:])
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
+    assert severities(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
     assert found[3].found.endswith(
         "the store ends at index 0, the log begins at 11: entries between are missing"
     )
@@ -181,7 +181,7 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path / "store", 1024**3)
     store.commit({3: [(META, struct.pack("<QQQQQQQ", 10, 1, 0, 0, 0, 0, 0))]})
     store.close()
-    assert levels(check_contents(make_subject(tmp_path), is_running=False)) == FINE
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
 
 
 def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
@@ -189,7 +189,7 @@ def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "store" / "data.mdb").write_bytes(b"nonsense" * 2048)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
+    assert severities(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
     assert f"the store in {tmp_path}/store is damaged" in found[3].found
 
 
@@ -199,7 +199,7 @@ def test_log_that_takes_long_is_read_in_part(tmp_path: Path) -> None:
     times = iter([0.0] + [data_dir.READ_MAX + 1] * 99)
     found = check_contents(make_subject(tmp_path), False, clock=lambda: next(times))
     assert found[-1].name == "log"
-    assert "the rest was not read, for want of time" in found[-1].found
+    assert "the rest was not read within the time limit" in found[-1].found
 
 
 def test_disk_that_only_reads_implements_the_port_and_changes_nothing(tmp_path: Path) -> None:

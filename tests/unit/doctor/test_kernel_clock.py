@@ -27,21 +27,21 @@ def test_clock_by_the_kernels_words_is_synchronised_or_not(
 
 
 @pytest.mark.parametrize(
-    ("clock", "level", "words"),
+    ("clock", "severity", "words"),
     [
-        (KernelClock(True, 12.0), Severity.OK, "kept by a time service, wrong by 12 ms at most"),
+        (KernelClock(True, 12.0), Severity.OK, "synchronised, with an error of at most 12 ms"),
         (
             KernelClock(True, 800.0),
             Severity.WARNING,
-            "wrong by up to 800 ms, and clock.skew_ms_max is 500",
+            "the error may be up to 800 ms, and clock.skew_ms_max is 500",
         ),
-        (KernelClock(False, 16_000.0), Severity.WARNING, "no time service keeps it"),
+        (KernelClock(False, 16_000.0), Severity.WARNING, "not synchronised by a time service"),
     ],
 )
-def test_clock_by_its_error_is_judged(clock: KernelClock, level: Severity, words: str) -> None:
+def test_clock_by_its_error_is_judged(clock: KernelClock, severity: Severity, words: str) -> None:
     """A clock that nobody keeps, or not well enough, is warned about."""
     finding = judge_kernel_clock(clock, 500)
-    assert (finding.level, words in finding.found) == (level, True)
+    assert (finding.severity, words in finding.found) == (severity, True)
 
 
 def test_clock_of_this_host_can_be_read_or_says_why_not() -> None:
@@ -62,5 +62,5 @@ def test_clock_that_may_not_be_asked_for_is_skipped(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(kernel_clock, "read_kernel_clock", forbid)
     (found,) = check_kernel_clock(500)
-    assert found.level == Severity.SKIPPED
+    assert found.severity == Severity.SKIPPED
     assert "Operation not permitted" in found.found

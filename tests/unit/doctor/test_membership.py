@@ -18,7 +18,7 @@ from kvnode.doctor.membership import (
 )
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from tests.support.cluster_map import founded
-from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject
+from tests.support.doctor_subjects import MEMBERS, alone, make_config, make_subject, severities
 
 CLUSTER = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 OTHERS = {name: address for name, address in MEMBERS.items() if name != "n1"}
@@ -36,7 +36,7 @@ def test_empty_node_that_would_wait_is_a_problem_with_the_command_that_helps(
 ) -> None:
     """It is no member, or its disk was lost, or is not mounted."""
     (finding,) = judge_newcomer(make_config(), cluster)
-    assert finding.level == Severity.PROBLEM
+    assert finding.severity == Severity.PROBLEM
     assert finding.found.startswith(found)
     assert finding.advice.endswith(advice)
 
@@ -50,8 +50,8 @@ def test_empty_node_that_founds_a_cluster_or_is_invited_is_fine(cluster: ProbeRe
 def test_member_whose_configuration_names_nobody_else_is_warned_of_a_second_cluster() -> None:
     """The advice has the lines that are missing. One other is enough, and so is being alone."""
     (finding,) = judge_way_back(alone(make_config()), MEMBERS)
-    assert finding.level == Severity.WARNING
-    assert "cluster.members names only n1, and the cluster has n2, n3, too" in finding.found
+    assert finding.severity == Severity.WARNING
+    assert "cluster.members names only n1, but the cluster also has n2, n3" in finding.found
     assert finding.advice.endswith('n2 = "10.0.0.2:7401", n3 = "10.0.0.3:7401"')
     assert judge_way_back(make_config(), {**MEMBERS, "n4": "10.0.0.4:7401"}) == []
     assert judge_way_back(alone(make_config()), {"n1": MEMBERS["n1"]}) == []
@@ -65,8 +65,8 @@ def test_node_that_runs_is_judged_by_what_it_says_itself(tmp_path: Path) -> None
     lonely = replace(subject, config=alone(subject.config))
     strangers = CLUSTER._replace(members=OTHERS)
     own = CLUSTER._replace(name="n1")
-    assert levels(check_running(subject, new, strangers)) == [("membership", Severity.PROBLEM)]
-    assert levels(check_running(lonely, own, None)) == [("membership", Severity.WARNING)]
+    assert severities(check_running(subject, new, strangers)) == [("membership", Severity.PROBLEM)]
+    assert severities(check_running(lonely, own, None)) == [("membership", Severity.WARNING)]
     assert check_running(subject, own, CLUSTER) == []
     assert check_running(stopped, new, strangers) == []
     assert check_running(lonely, own._replace(cluster_id="play"), None) == []
@@ -90,10 +90,10 @@ def test_an_address_that_differs_from_the_cluster_map_is_reported(
     """That holds for the node's own address and for a peer's, whether the node runs or not."""
     cluster = CLUSTER._replace(members={**MEMBERS, name: "10.0.0.9:7401"})
     [finding] = check_running(make_subject(tmp_path), own, cluster)
-    assert finding.level == Severity.WARNING
+    assert finding.severity == Severity.WARNING
     assert (
         finding.found
-        == f"the cluster map has {name} at 10.0.0.9:7401, cluster.members.{name} is {MEMBERS[name]}"
+        == f"the cluster map has {name} at 10.0.0.9:7401, but cluster.members.{name} is {MEMBERS[name]}"
     )
 
 
@@ -102,7 +102,7 @@ def test_a_node_that_cannot_be_called_is_a_problem() -> None:
     answer = CLUSTER._replace(unreachable=(("n1", "10.0.0.1:7401"),))
     answers = {"n2": answer, "n3": answer._replace(name="n3", cluster_id="play")}
     [finding] = judge_reachability(make_config(), answers)
-    assert (finding.level, finding.found) == (
+    assert (finding.severity, finding.found) == (
         Severity.PROBLEM,
-        "n1 runs, but n2 cannot call it at 10.0.0.1:7401",
+        "n1 is running, but n2 cannot reach it at 10.0.0.1:7401",
     )

@@ -16,14 +16,14 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 
 
 @pytest.mark.parametrize(
-    ("answer", "level", "found", "advice"),
+    ("answer", "severity", "found", "advice"),
     [
-        (GOOD, Severity.OK, f"kvnode {__version__}, answers in 2.0 ms", ""),
+        (GOOD, Severity.OK, f"kvnode {__version__}, round trip 2.0 ms", ""),
         (
             GOOD._replace(version="9.0.0"),
             Severity.OK,
-            "kvnode 9.0.0, answers in 2.0 ms; this is",
-            "while an upgrade rolls",
+            "kvnode 9.0.0, round trip 2.0 ms; this host has",
+            "during a rolling upgrade",
         ),
         (
             ProbeFailure("refuses connections", is_refused=True),
@@ -36,21 +36,21 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
             ProbeFailure("connected, but", is_other=True),
             Severity.PROBLEM,
             "connected, but",
-            "See what runs there",
+            "Check whether the node hangs",
         ),
         (
             GOOD._replace(cluster_id="play"),
             Severity.PROBLEM,
             "node n2 of cluster play, not of orders",
-            "refuse each other",
+            "reject each other",
         ),
-        (GOOD._replace(name="n3"), Severity.PROBLEM, "answers as n3", "Correct cluster.members"),
-        (GOOD._replace(members=GROWN), Severity.OK, f"kvnode {__version__}, answers in 2.0 ms", ""),
+        (GOOD._replace(name="n3"), Severity.PROBLEM, "the node there is n3", "Correct cluster.members"),
+        (GOOD._replace(members=GROWN), Severity.OK, f"kvnode {__version__}, round trip 2.0 ms", ""),
         (
             GOOD._replace(shards=16),
             Severity.PROBLEM,
-            "the cluster has 16 shards, cluster.shards is 8",
-            "Correct [cluster] here",
+            "the cluster has 16 shards, but cluster.shards is 8",
+            "Set cluster.shards to 16",
         ),
         (
             ProbeFailure("serves nothing yet: start n3", is_new=True),
@@ -61,18 +61,18 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
     ],
 )
 def test_peer_by_its_answer_is_judged(
-    answer: ProbeResult | ProbeFailure, level: Severity, found: str, advice: str
+    answer: ProbeResult | ProbeFailure, severity: Severity, found: str, advice: str
 ) -> None:
     """Who is there, what differs, and what to do."""
     finding = judge_peer(make_config(), "n2", answer)
-    assert (finding.name, finding.level) == ("peer n2", level)
+    assert (finding.name, finding.severity) == ("peer n2", severity)
     assert "10.0.0.2:7401: " in finding.found
     assert found in finding.found
     assert advice in finding.advice
 
 
 @pytest.mark.parametrize(
-    ("ahead", "round_trip", "level"),
+    ("ahead", "round_trip", "severity"),
     [
         (0.010, 0.002, Severity.OK),
         (-0.240, 0.002, Severity.OK),
@@ -85,11 +85,11 @@ def test_peer_by_its_answer_is_judged(
     ],
 )
 def test_clocks_of_peers_by_their_distance_are_judged(
-    ahead: float, round_trip: float, level: Severity
+    ahead: float, round_trip: float, severity: Severity
 ) -> None:
     """Against clock.skew_ms_max; what the round trip leaves open is not proof."""
     finding = judge_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
-    assert finding.level == level
+    assert finding.severity == severity
     assert f"n2 {ahead * 1000:+.0f} ms (±{round_trip * 500 + 1:.0f}), n3 +10 ms (±2)" in finding.found
 
 
@@ -103,7 +103,7 @@ def test_node_that_is_no_member_any_more_is_nobodys_problem(answer: ProbeFailure
         finding.name: finding
         for finding in judge_peers(config, {"n2": GOOD._replace(members=GROWN), "n3": answer})
     }
-    assert findings["peer n3"].level == Severity.SKIPPED
+    assert findings["peer n3"].severity == Severity.SKIPPED
     assert "the cluster has no member n3" in findings["peer n3"].found
     assert judge_peers(config, {"n3": answer})[0] == judge_peer(config, "n3", answer)
 
@@ -114,12 +114,12 @@ def test_clocks_of_strangers_are_not_compared() -> None:
         make_config(), {"n2": GOOD._replace(cluster_id="play", clock_ahead=99.0), "n3": GOOD}
     )
     assert findings[-1] == Finding(
-        "clocks of peers", Severity.SKIPPED, "no peer answers"
+        "clocks of peers", Severity.SKIPPED, "no peer responded"
     )  # (n3's address was answered by n2: it is a stranger, too)
 
 
 def test_peers_of_a_node_alone_are_skipped() -> None:
     """A cluster of one has nobody to reach."""
     assert judge_peers(make_config(), {}) == [
-        Finding("peers", Severity.SKIPPED, "cluster.members names nobody else")
+        Finding("peers", Severity.SKIPPED, "cluster.members lists no other node")
     ]

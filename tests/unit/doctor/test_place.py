@@ -32,7 +32,7 @@ def test_directory_of_a_stopped_node_is_fine_and_left_alone(tmp_path: Path) -> N
     stopped_node(tmp_path)
     before = state_of(tmp_path)
     (found,) = check_directory(make_subject(tmp_path))
-    assert (found.name, found.level) == ("data directory", Severity.OK)
+    assert (found.name, found.severity) == ("data directory", Severity.OK)
     assert found.found.endswith(", not in use")
     (running,) = check_directory(make_subject(tmp_path, pid=17))
     assert running.found.endswith(", in use by process 17")
@@ -43,14 +43,14 @@ def test_directory_that_others_may_read_is_warned_about(tmp_path: Path) -> None:
     """Values are in its files as they were written."""
     tmp_path.chmod(0o755)
     (found,) = check_directory(make_subject(tmp_path))
-    assert (found.level, found.advice) == (Severity.WARNING, f"chmod 700 {tmp_path}")
+    assert (found.severity, found.advice) == (Severity.WARNING, f"chmod 700 {tmp_path}")
 
 
 def test_directory_that_is_missing_is_fine_where_it_can_be_made(tmp_path: Path) -> None:
     """And what to think of first if the node has run before; nothing is made."""
     (found,) = check_directory(make_subject(tmp_path / "a" / "n1"))
-    assert found.level == Severity.OK
-    assert "the first start makes it" in found.found
+    assert found.severity == Severity.OK
+    assert "the first start creates it" in found.found
     assert "not mounted" in found.advice
     assert not list(tmp_path.iterdir())
 
@@ -59,7 +59,7 @@ def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
     """The start's own words, the advice apart."""
     (tmp_path / "n1").write_text("")
     (found,) = check_directory(make_subject(tmp_path / "n1"))
-    assert (found.level, found.found) == (
+    assert (found.severity, found.found) == (
         Severity.PROBLEM,
         f"the data directory {tmp_path}/n1 is not a directory",
     )
@@ -71,7 +71,7 @@ def test_space_that_suffices_is_told(tmp_path: Path) -> None:
     (before,) = check_space(make_subject(tmp_path / "n1"))
     stopped_node(tmp_path / "n1")
     (after,) = check_space(make_subject(tmp_path / "n1"))
-    assert [before.level, after.level] == [Severity.OK, Severity.OK]
+    assert [before.severity, after.severity] == [Severity.OK, Severity.OK]
     assert " free" in after.found
 
 
@@ -80,7 +80,7 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize(
-    ("status", "quota", "level", "words"),
+    ("status", "quota", "severity", "words"),
     [
         (_statvfs(100 * GIB, 50 * GIB), 0, Severity.OK, "50 GiB of 100 GiB free"),
         (_statvfs(100 * GIB, GIB), 0, Severity.WARNING, "nearly full"),
@@ -90,13 +90,13 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
             _statvfs(100 * GIB, 2 * SEGMENT_SIZE_BYTES),
             0,
             Severity.PROBLEM,
-            "the next segments and the ballast take 192 KiB",
+            "the next WAL segments and the ballast need 192 KiB",
         ),
         (
             _statvfs(100 * GIB, 4 * SEGMENT_SIZE_BYTES),
             0,
             Severity.PROBLEM,
-            "leave the store a limit of 42.7 KiB",
+            "leave the store a limit of only 42.7 KiB",
         ),
         (_statvfs(100 * GIB, 50 * GIB, inodes=0), 0, Severity.PROBLEM, "no inodes left"),
         (_statvfs(100 * GIB, 50 * GIB), 10 * GIB, Severity.OK, "0 bytes of the quota of 10 GiB used"),
@@ -108,13 +108,13 @@ def test_space_against_what_the_node_needs_is_judged(
     monkeypatch: pytest.MonkeyPatch,
     status: SimpleNamespace,
     quota: int,
-    level: Severity,
+    severity: Severity,
     words: str,
 ) -> None:
     """A new node needs its ballast and two segments; the file system's share decides about the rest."""
     monkeypatch.setattr(os, "statvfs", lambda _: status)
     (found,) = check_space(make_subject(tmp_path / "n1", storage__quota_bytes=str(quota)))
-    assert found.level == level, found
+    assert found.severity == severity, found
     assert words in found.found
 
 
@@ -131,7 +131,7 @@ def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path)
         with closing(LmdbStore(tmp_path / "store", GIB)) as store:
             store.commit({0: [(b"%d" % number, value) for number in range(5)]})
         findings += check_space(subject)
-    assert [finding.level for finding in findings] == [Severity.WARNING, Severity.OK]
+    assert [finding.severity for finding in findings] == [Severity.WARNING, Severity.OK]
     assert "the store uses 4.8 MiB of its limit of 5.2 MiB, in a file of" in findings[0].found
 
 
@@ -140,7 +140,7 @@ def test_quota_that_is_used_up_is_a_problem(tmp_path: Path) -> None:
     stopped_node(tmp_path)
     (tmp_path / "filler").write_bytes(bytes(512 * 1024))
     (found,) = check_space(make_subject(tmp_path, storage__quota_bytes=str(640 * 1024)))
-    assert found.level == Severity.PROBLEM
+    assert found.severity == Severity.PROBLEM
     assert "of the quota of 640 KiB used" in found.found
 
 
@@ -163,24 +163,24 @@ def test_mount_of_a_path_is_the_nearest_and_the_last(path: str, point: str, kind
 
 
 @pytest.mark.parametrize(
-    ("path", "level", "words"),
+    ("path", "severity", "words"),
     [
         ("/var/lib/kvnode/n1", Severity.WARNING, "xfs on /var/lib/kvnode without write barriers"),
-        ("/run/n1", Severity.WARNING, "tmpfs on /run: in memory"),
-        ("/srv/with space/n1", Severity.WARNING, "over a network"),
+        ("/run/n1", Severity.WARNING, "tmpfs on /run: it is in memory"),
+        ("/srv/with space/n1", Severity.WARNING, "a network file system"),
         ("/home", Severity.OK, "ext4 on /"),
     ],
 )
 def test_file_system_that_does_not_keep_its_word_is_warned_about(
-    path: str, level: Severity, words: str
+    path: str, severity: Severity, words: str
 ) -> None:
     """Memory, networks and missing barriers; a disk of the host is fine."""
     mount = find_mount(MOUNTINFO, path)
     assert mount is not None
     finding = judge_mount(mount)
-    assert (finding.level, words in finding.found) == (level, True), finding
-    assert judge_mount(mount._replace(kind="overlay", options=frozenset())).level == Severity.WARNING
-    assert "not among those" in judge_mount(mount._replace(kind="zfs", options=frozenset())).found
+    assert (finding.severity, words in finding.found) == (severity, True), finding
+    assert judge_mount(mount._replace(kind="overlay", options=frozenset())).severity == Severity.WARNING
+    assert "is tested only on" in judge_mount(mount._replace(kind="zfs", options=frozenset())).found
 
 
 def test_file_system_of_this_host_is_found(tmp_path: Path) -> None:
@@ -188,4 +188,4 @@ def test_file_system_of_this_host_is_found(tmp_path: Path) -> None:
     (found,) = check_file_system(make_subject(tmp_path / "n1"))
     assert " on /" in found.found
     (unknown,) = check_file_system(make_subject(tmp_path), tmp_path / "nothing")
-    assert unknown.level == Severity.SKIPPED
+    assert unknown.severity == Severity.SKIPPED

@@ -64,7 +64,7 @@ def test_report_for_programs_is_one_object() -> None:
     assert (told["node"], told["problems"], told["warnings"]) == ("n1", 1, 1)
     assert told["findings"][1] == {
         "name": "clock",
-        "level": "warning",
+        "severity": "warning",
         "found": "nobody keeps it",
         "advice": "Start a time service",
     }
@@ -116,7 +116,7 @@ def test_check_that_fails_unexpectedly_is_skipped_and_named() -> None:
         raise OSError(5, "Input/output error")
 
     (found,) = attempt("disk space", fail, None)
-    assert (found.name, found.level) == ("disk space", Severity.SKIPPED)
+    assert (found.name, found.severity) == ("disk space", Severity.SKIPPED)
     assert "Input/output error" in found.found
 
 
@@ -125,11 +125,11 @@ def test_software_without_compiled_code_is_named() -> None:
     assert slow_libraries("python", "python") == ["google-crc32c", "protobuf"]
     assert slow_libraries("c", "upb") == []
     (found,) = check_software("kvwire")
-    assert found.level in (Severity.OK, Severity.WARNING)
+    assert found.severity in (Severity.OK, Severity.WARNING)
     assert "transport kvwire" in found.found
 
 
 def test_finding_of_each_level_has_its_name() -> None:
     """The words that programs read."""
-    assert [finding.level.value for finding in FINDINGS] == ["ok", "warning", "problem", "skipped"]
+    assert [finding.severity.value for finding in FINDINGS] == ["ok", "warning", "problem", "skipped"]
     assert Finding("a", Severity.OK, "b").advice == ""

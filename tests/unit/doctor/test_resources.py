@@ -46,7 +46,7 @@ def test_files_needed_follow_from_connections_and_members() -> None:
 
 
 @pytest.mark.parametrize(
-    ("limit", "level"),
+    ("limit", "severity"),
     [
         (100, Severity.PROBLEM),
         (135, Severity.PROBLEM),
@@ -55,15 +55,15 @@ def test_files_needed_follow_from_connections_and_members() -> None:
         (-1, Severity.OK),
     ],
 )
-def test_limit_of_open_files_is_judged(limit: int, level: Severity) -> None:
+def test_limit_of_open_files_is_judged(limit: int, severity: Severity) -> None:
     """Too few for the node alone, for all clients, or enough; -1 is not a limit."""
-    assert judge_files(limit, "in this shell", *files_needed(make_config())).level == level
+    assert judge_files(limit, "in this shell", *files_needed(make_config())).severity == severity
 
 
 def test_limit_of_a_node_that_runs_is_its_own(tmp_path: Path) -> None:
     """Not that of the shell that asks; the real list of this process has the same form."""
     (found,) = check_files(make_subject(tmp_path, pid=17), fake_proc(tmp_path / "proc", "17"))
-    assert (found.level, "at most 1024 (of process 17)" in found.found) == (Severity.WARNING, True)
+    assert (found.severity, "at most 1024 (of process 17)" in found.found) == (Severity.WARNING, True)
     (own,) = check_files(make_subject(tmp_path, pid=os.getpid()))
     assert f"(of process {os.getpid()})" in own.found
     assert soft_limit(LIMITS.format("unlimited")) == -1
@@ -72,7 +72,7 @@ def test_limit_of_a_node_that_runs_is_its_own(tmp_path: Path) -> None:
 def test_limit_of_a_process_that_may_not_be_read_is_the_shells(tmp_path: Path) -> None:
     """And that is said."""
     (found,) = check_files(make_subject(tmp_path, pid=17), tmp_path)
-    assert "in this shell; those of process 17 may not be read" in found.found
+    assert "in this shell; this user cannot read the limits of process 17" in found.found
 
 
 def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
@@ -83,18 +83,18 @@ def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
 
 
 @pytest.mark.parametrize(
-    ("available", "level"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)]
+    ("available", "severity"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)]
 )
-def test_memory_available_is_judged(available: int, level: Severity) -> None:
+def test_memory_available_is_judged(available: int, severity: Severity) -> None:
     """Not enough for the tables, not enough for the worst, enough."""
-    assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).level == level
+    assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).severity == severity
 
 
 def test_memory_that_the_node_has_counts_as_available(tmp_path: Path) -> None:
     """A node that runs has taken its share already."""
     proc = fake_proc(tmp_path / "proc", "17", available_kib=300 * 1024)
     (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path)
-    assert found.found.startswith("400 MiB of this host available")
+    assert found.found.startswith("400 MiB available on this host")
 
 
 def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> None:
@@ -112,13 +112,13 @@ def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> N
         )
     proc = fake_proc(tmp_path / "proc", "17", group="0::/system.slice/kvnode@n1.service")
     (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path / "cgroup")
-    assert found.found.startswith("200 MiB of control group /system.slice/kvnode@n1.service available")
-    assert found.level == Severity.WARNING
+    assert found.found.startswith("200 MiB available in control group /system.slice/kvnode@n1.service")
+    assert found.severity == Severity.WARNING
 
 
 def test_memory_of_this_host_can_be_read(tmp_path: Path) -> None:
     """The real files have the form that is expected."""
     (found,) = check_memory(make_subject(tmp_path))
-    assert found.level != Severity.SKIPPED
+    assert found.severity != Severity.SKIPPED
     (unknown,) = check_memory(make_subject(tmp_path), tmp_path)
-    assert unknown.level == Severity.SKIPPED
+    assert unknown.severity == Severity.SKIPPED

@@ -24,14 +24,14 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "level", "words"),
+    ("settings", "severity", "words"),
     [
         (
             {"cluster__replication_factor": "2"},
             Severity.WARNING,
             "is 2: it survives no more failures than 1 does",
         ),
-        ({"cluster__replication_factor": "1"}, Severity.WARNING, "each shard is on one node"),
+        ({"cluster__replication_factor": "1"}, Severity.WARNING, "each shard is stored on a single node"),
         ({"cluster__shards": "5"}, Severity.WARNING, "cluster.shards is 5 for 3 nodes"),
         (
             {"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]},
@@ -46,12 +46,12 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
         (
             {"node__advertise": "localhost:7401", "cluster__members.n1": "localhost:7401"},
             Severity.PROBLEM,
-            "which means another host on n2, n3",
+            "a loopback address that n2, n3 cannot reach",
         ),
         (
             {"cluster__members.n3": "127.0.0.1:7403"},
             Severity.WARNING,
-            "n3 on this host's loopback, and this node at 10.0.0.1",
+            "loopback addresses for n3, but this node is at 10.0.0.1",
         ),
         (
             {"node__listen": "0.0.0.0:7401", "node__advertise": MEMBERS["n1"]},
@@ -71,11 +71,11 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
     ],
 )
 def test_setting_that_is_rarely_meant_is_pointed_out(
-    settings: dict[str, str], level: Severity, words: str
+    settings: dict[str, str], severity: Severity, words: str
 ) -> None:
     """One finding beside the summary, with the setting's path and advice."""
     _, *found = check_settings(make_config(**settings), "")
-    assert [finding.level for finding in found] == [level]
+    assert [finding.severity for finding in found] == [severity]
     assert words in found[0].found
     assert found[0].advice
 
@@ -83,8 +83,8 @@ def test_setting_that_is_rarely_meant_is_pointed_out(
 @pytest.mark.parametrize(
     ("settings", "advice"),
     [
-        ({"cluster__replication_factor": "1"}, "a cluster that runs has it changed by: kvctl node copies 3"),
-        ({"cluster__replication_factor": "2"}, "a cluster that runs has it changed by: kvctl node copies 3"),
+        ({"cluster__replication_factor": "1"}, "a running cluster, use: kvctl node replication-factor 3"),
+        ({"cluster__replication_factor": "2"}, "a running cluster, use: kvctl node replication-factor 3"),
         ({"cluster__shards": "5"}, "before the first start; it cannot be changed later"),
     ],
 )
@@ -101,7 +101,7 @@ def test_cluster_of_two_is_warned_about_once() -> None:
         update={"members": dict(list(MEMBERS.items())[:2]), "replication_factor": 2}
     )
     _, *found = check_settings(config.model_copy(update={"cluster": two}), "")
-    assert [finding.found[:29] for finding in found] == ["cluster.members has two: with"]
+    assert [finding.found[:29] for finding in found] == ["cluster.members has two nodes"]
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_configuration_with_mistakes_is_a_problem_for_each() -> None:
     with pytest.raises(ConfigError) as refused:
         make_config(cluster__replication_factor="0", log__levle="info")
     found = check_invalid(refused.value)
-    assert [finding.level for finding in found] == [Severity.PROBLEM, Severity.PROBLEM]
+    assert [finding.severity for finding in found] == [Severity.PROBLEM, Severity.PROBLEM]
     assert "did you mean level?" in "".join(finding.found for finding in found)
 
 

@@ -18,7 +18,7 @@ from tests.support.harness import until
 
 
 @pytest.mark.parametrize(
-    ("durations", "level"),
+    ("durations", "severity"),
     [
         ([0.001] * 99 + [0.5], Severity.OK),
         ([0.001] * 98 + [0.011] * 2, Severity.WARNING),
@@ -29,10 +29,10 @@ from tests.support.harness import until
         ([0.050] * 40, Severity.WARNING),
     ],
 )
-def test_syncs_by_their_99th_percentile_are_judged(durations: Sequence[float], level: Severity) -> None:
+def test_syncs_by_their_99th_percentile_are_judged(durations: Sequence[float], severity: Severity) -> None:
     """One outlier in a hundred is forgiven; so few syncs in the whole time are not."""
     finding = judge(durations)
-    assert finding.level == level
+    assert finding.severity == severity
     assert f"{len(durations)} writes of 4 KiB" in finding.found
 
 
@@ -82,7 +82,7 @@ def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: py
 
     monkeypatch.setattr(fsync_latency, "measure", refuse)
     (found,) = check_sync_time(make_subject(tmp_path))
-    assert found.level == Severity.SKIPPED
+    assert found.severity == Severity.SKIPPED
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
 
 
@@ -104,6 +104,6 @@ async def test_probe_of_a_disk_that_hangs_is_given_up(
         (found,) = await check_sync_time_bounded(make_subject(tmp_path))
     finally:
         hangs.set()
-    assert found.level == Severity.PROBLEM
+    assert found.severity == Severity.PROBLEM
     assert "The disk hangs" in found.advice
     assert until(lambda: seen, what="the probe's thread") == [True]

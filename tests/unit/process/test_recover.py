@@ -1,4 +1,4 @@
-"""`kvnode recover` on the directory of a node that does not run: what it says, and when it changes something."""
+"""`kvnode force-new-cluster` on the directory of a node that does not run: what it says, and when it changes something."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def test_recover_changes_nothing_until_the_clusters_id_is_typed(
     for typed, code in (("", OK), ("play", USAGE)):
         assert recover(config, typed, False) == code
         said = capsys.readouterr().out
-        assert "n1 would go on alone with what it has: 8 of 8 shards" in said
-        assert "n2, n3 are no members any more" in said
-        assert "Nothing was changed. To do it: kvnode recover … --yes orders" in said
+        assert "n1 would become a one-node cluster. It has 8 of 8 shards" in said
+        assert "n2, n3 will no longer be members" in said
+        assert "Nothing was changed. To proceed: kvnode force-new-cluster … --yes orders" in said
         assert log_of(tmp_path) == before
     assert recover(config, "orders", False) == OK
-    assert "Done. Start n1 as ever" in capsys.readouterr().out
+    assert "Done. Start n1 as usual" in capsys.readouterr().out
     assert log_of(tmp_path) != before
 
 
@@ -63,7 +63,7 @@ def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.Ca
     config = node_with(tmp_path, SHARDS - 2)
     before = log_of(tmp_path)
     assert recover(config, "orders", False) == FAILED
-    assert "Shards 6, 7 have no copy here, so this cannot be done" in capsys.readouterr().out
+    assert "Cannot proceed: this node has no replica of shards 6, 7" in capsys.readouterr().out
     assert log_of(tmp_path) == before
 
 
@@ -73,5 +73,5 @@ def test_recover_without_data_says_so(tmp_path: Path, capsys: pytest.CaptureFixt
     assert not (tmp_path / "none").exists()
     assert recover(make_config(tmp_path), "orders", False) == UNUSABLE_DATA
     first, second = capsys.readouterr().err.splitlines()
-    assert "there is no data directory" in first
+    assert "does not exist" in first
     assert "belongs to no cluster: there is nothing to recover from" in second

@@ -60,10 +60,10 @@ def test_steps_of_a_rotation_out_of_order_are_refused(authority: CertificateAuth
 def test_files_that_do_not_fit_are_named(authority: CertificateAuthority, tmp_path: Path) -> None:
     """Another node's, another authority's, another key."""
     own = authority.directory / "n1"
-    assert "is that of node n2" in diagnosis(authority.directory / "n2")
-    assert "is that of user admin" in diagnosis(authority.directory / "admin")
+    assert "was issued for node n2" in diagnosis(authority.directory / "n2")
+    assert "was issued for user admin" in diagnosis(authority.directory / "admin")
     shutil.copy(CertificateAuthority.create(tmp_path / "other").directory / "admin/ca.crt", own)
-    assert "would be refused" in diagnosis(own)
+    assert "would be rejected" in diagnosis(own)
     shutil.copy(authority.directory / "n2/tls.key", own)
     assert "tls.key is not the key of tls.crt" in diagnosis(own)
     assert "ca.crt is missing" in diagnosis(tmp_path)
@@ -74,7 +74,7 @@ def test_old_certificate_without_alternative_names_is_explained(tmp_path: Path) 
     old = trustme.CA()  # (Its own certificate is such a one.)
     for name, blob in (("ca.crt", old.cert_pem), ("tls.crt", old.cert_pem), ("tls.key", old.private_key_pem)):
         blob.write_to_path(tmp_path / name)
-    assert "has no alternative names, only a common name: grpcio takes that, grpcurl and all Go" in diagnosis(
+    assert "has only a common name and no subject alternative names, which grpcurl and all Go" in diagnosis(
         tmp_path
     )
 
@@ -88,7 +88,7 @@ def test_node_beyond_loopback_without_protection_names_the_two_ways_on(listen: s
     with pytest.raises(ConfigError, match=r"kvctl cert new.*allow_insecure"):
         Config.load(None, flags, {}, "local")
     with pytest.raises(ConfigError, match="allow_insecure"):
-        Config.load(None, flags | {"security.credentials": "n1", "security.plain": "accept"}, {}, "local")
+        Config.load(None, flags | {"security.credentials": "n1", "security.tls_mode": "prefer"}, {}, "local")
     for way in ({"security.credentials": "n1"}, {"security.allow_insecure": "true"}):
         Config.load(None, flags | way, {}, "local")
 

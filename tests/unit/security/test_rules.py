@@ -57,18 +57,18 @@ def guard_of(known: access_pb2.AccessRules) -> Authenticator:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        ({"delete_user": "admin"}, "as they are"),
-        ({"set_role": {"name": "admin"}}, "as they are"),
-        ({"delete_role": "shop"}, "a role of alice"),
+        ({"delete_user": "admin"}, "cannot be changed"),
+        ({"set_role": {"name": "admin"}}, "cannot be changed"),
+        ({"delete_role": "shop"}, "still assigned to alice"),
         ({"set_user": {"name": "bob", "roles": ["shpo"]}}, "no role 'shpo'"),
-        ({"set_user": {"name": "two words"}}, "a name has"),
+        ({"set_user": {"name": "two words"}}, "must be 1 to 63 letters"),
         ({"add_token": {"id": ID, "user": "admin", "sha256": bytes(32), "expires_ms": 1}}, "another token"),
         ({"add_token": {"id": "b" * 12, "user": "admin", "sha256": b"short", "expires_ms": 1}}, "a SHA-256"),
         (
             {"add_token": {"id": "b" * 12, "user": "bob", "sha256": bytes(32), "expires_ms": 1}},
             "no user 'bob'",
         ),
-        ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete some first"),
+        ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete users, roles or tokens first"),
     ],
 )
 def test_change_that_cannot_be_is_refused_in_words(change: dict[str, Any], words: str) -> None:
@@ -118,9 +118,9 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
     guard.is_informed = True
     assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANONYMOUS)
     assert 0 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
-    with pytest.raises(Unauthenticated, match="in the clear"):
+    with pytest.raises(Unauthenticated, match="sent in plaintext"):
         guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
-    with pytest.raises(Unauthenticated, match="has expired: kvctl token new alice"):
+    with pytest.raises(Unauthenticated, match="has expired; to replace it, run: kvctl token new alice"):
         guard_of(with_token(-1)).identify({}, SHOWN, HERE)
 
 

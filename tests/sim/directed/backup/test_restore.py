@@ -129,9 +129,9 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
     in_restored_cluster(backup, after, shards=3)
 
 
-@pytest.mark.parametrize("serves_alone", [False, True])
+@pytest.mark.parametrize("allow_underreplicated", [False, True])
 def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_emptied(
-    serves_alone: bool,
+    allow_underreplicated: bool,
 ) -> None:
     """No request gets through, from the first moment on. Status and errors say what to do, and that repairs it."""
     backup = in_cluster(filled_backup)
@@ -164,7 +164,7 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
             assert await kv.count(prefix="key/") == len(KEYS)
         assert not cluster.node("n2").split_restore.problem
 
-    in_restored_cluster(backup, after, nodes=3, on=NODES, serves_alone=serves_alone)
+    in_restored_cluster(backup, after, nodes=3, on=NODES, allow_underreplicated=allow_underreplicated)
 
 
 def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None:
@@ -187,7 +187,7 @@ def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None
             await cluster.stub("n3").Get(kv_pb2.GetRequest(key=b"key/0"), timeout=5)
         assert all("restart only n3 " in cluster.node(name).split_restore.problem for name in ("n1", "n3"))
 
-    in_restored_cluster(backup, after, nodes=3, on=("n1", "n3"), serves_alone=True)
+    in_restored_cluster(backup, after, nodes=3, on=("n1", "n3"), allow_underreplicated=True)
 
 
 def test_nodes_of_a_split_restore_may_be_emptied_one_after_the_other() -> None:

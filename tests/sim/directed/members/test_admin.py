@@ -28,7 +28,9 @@ async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemo
     await asyncio.sleep(5)
     for is_refused, error in ((True, NoLeader), (False, OutcomeUnknown)):
         cluster.cut_off_is_dead = is_refused
-        with pytest.raises(error, match=r"n[23], n[23] do not answer.*Start them.*stop n1.*kvnode recover"):
+        with pytest.raises(
+            error, match=r"n[23], n[23] do not answer.*Start them.*stop n1.*kvnode force-new-cluster"
+        ):
             await MembersAdmin(cluster.nodes["n1"], list).change(FINISH)
 
 

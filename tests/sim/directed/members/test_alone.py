@@ -1,4 +1,4 @@
-"""`kvnode recover`: one node of three goes on with what it has. Whole nodes in virtual time."""
+"""`kvnode force-new-cluster`: one node of three goes on with what it has. Whole nodes in virtual time."""
 
 from __future__ import annotations
 
