@@ -88,7 +88,7 @@ def test_store_whose_map_does_not_fit_is_no_fault_of_the_disk(tmp_path: Path) ->
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False, preexec_fn=bound
     )
-    assert "OSError: the map of 35184372088832 bytes" in done.stderr, done.stderr
+    assert "OSError: cannot map 35184372088832 bytes" in done.stderr, done.stderr
     assert "lower storage.store_size_bytes_max" in done.stderr
 
 
