@@ -42,7 +42,7 @@ def one_node(directory: Path, transport: str, key_type: str) -> Iterator[Playgro
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     """A node with the users idle, who has no permissions, and operator."""
     with one_node(tmp_path_factory.mktemp("causes"), "kvwire", "ECDSA P-256") as running:
-        for name, rights in (("idle", []), ("operator", ["--operate"])):
+        for name, rights in (("idle", []), ("operator", ["--operator"])):
             kvctl(running, "role", "set", name, *rights)
             kvctl(running, "user", "set", name, name)
         yield running
@@ -87,7 +87,7 @@ def test_report_names_the_part_that_the_user_may_not_see(
     monkeypatch.chdir(tmp_path)
     act_as(Issued("operator", AUTHORITY), tmp_path, monkeypatch)
     result = run("report", "--dir", str(cluster.directory))
-    assert (result.code, "without traces: user operator may not" in result.err) == (0, True), result
+    assert (result.code, "no data for traces: user operator may not" in result.err) == (0, True), result
     (page,) = tmp_path.glob("*.html")
     assert "Access was denied, so this report lacks traces" in page.read_text()
 
