@@ -443,7 +443,7 @@ def build_serving(
         router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
     )
     lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
-    leases = LeaseRouter(router, lessor, storage.space, config.election.clock_drift_max)
+    leases = LeaseRouter(router, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
     participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
     return Serving(

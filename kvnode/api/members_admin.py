@@ -62,8 +62,8 @@ class MapChangeClient:
         names = ", ".join(silent)
         return (
             f"{names} do not answer, and without them there is no majority. Start them with their data "
-            f"directories. Only if these are lost for good: stop {self.me}, and see what `kvnode recover` "
-            "says there"
+            f"directories. Only if these are lost for good: stop {self.me}, and see what "
+            "`kvnode force-new-cluster` says there"
         )
 
 
