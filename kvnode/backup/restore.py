@@ -22,7 +22,8 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.leases import lease_id
-from kvnode.shard.state import DATA, HISTORY, State
+from kvnode.shard.state import DATA, HISTORY
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import encode_version
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
@@ -105,7 +106,7 @@ def restore(
     )
     store.add_checksums()
     tables = [Table(shard, store) for shard in shards]
-    states = [State(table) for table in tables]
+    states = [StateMachine(table) for table in tables]
     index = generation.first_index(max(header.cut, default=0), header.taken_ms, now_ms)
     history = max(now_ms << 16, header.hlc) + 1
     clock = max(history, _fill(store, states, chunks, history, index) + 1)
@@ -131,7 +132,7 @@ def restore(
 
 
 def _fill(
-    store: Store, states: list[State], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index
+    store: Store, states: list[StateMachine], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index
 ) -> Hlc:
     """Store and count the keys. Return their latest stamp.
 

@@ -10,7 +10,8 @@ from kvapi.v1.backup_pb2 import BackupChunk
 from kvapi.v1.cuts_pb2 import CutCommit
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.shard.evaluate import Write, effects_of
-from kvnode.shard.state import DATA, State
+from kvnode.shard.state import DATA
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Row, successor
@@ -20,7 +21,7 @@ SLICE_SIZE_BYTES = 64 * 1024
 """Read in one turn of the event loop."""
 
 
-def commits_of(state: State) -> list[CutCommit]:
+def commits_of(state: StateMachine) -> list[CutCommit]:
     """The decisions of which the shard is the anchor, as long as a participant may lack them (invariant 10)."""
     return [
         CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
@@ -40,7 +41,7 @@ def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
 class ShardSnapshot:
     """`table` is that of `state`."""
 
-    def __init__(self, state: State, table: Table, prefix: bytes = b"") -> None:
+    def __init__(self, state: StateMachine, table: Table, prefix: bytes = b"") -> None:
         """Raises `DamagedRow`."""
         self._prefix = prefix
         self._age_ms = state.expiry.age_ms

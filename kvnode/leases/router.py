@@ -18,6 +18,7 @@ from kvnode.observability.stages import COLLECT, REPLY, WAL_QUEUE
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.timeouts import wait_for_outcome
+from kvnode.shard.apply_result import Granted
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 
@@ -70,10 +71,11 @@ class LeaseRouter:
         count = len(replica.machine.expiry.leases.living) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
-        lease: Any = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        granted = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        assert isinstance(granted, Granted)
         served = self._local.served(replica, STRONG, b"")
         return kv_pb2.GrantResponse(
-            lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
+            lease=granted.lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
         )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:

@@ -36,7 +36,7 @@ from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.timeouts import wait_for_change
-from kvnode.shard.client_sessions import WriteResult
+from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.replica import Replica
@@ -286,7 +286,7 @@ class Router:
         if request.HasField("request"):
             command.request.CopyFrom(request.request)
         result = await self.local.execute(replica, command, Locks(writes=(request.key,)), context)
-        done = kv_pb2.TxnResponse.FromString(result).results if isinstance(result, bytes) else []
+        done = kv_pb2.TxnResponse.FromString(result.response).results if isinstance(result, TxnResult) else []
         if len(done) != 1 or not done[0].HasField("increment"):
             raise InvalidRequest("request", "this id belongs to another request, which was no increment")
         response = done[0].increment

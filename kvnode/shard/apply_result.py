@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvnode.errors import KvnodeError
-from kvnode.shard.client_sessions import WriteResult
+from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.placement import MapChanged
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Origin
@@ -32,22 +32,40 @@ class Expired(NamedTuple):
     """It has deleted as many keys as one entry may: more may be due."""
 
 
-Sequenced = list[tuple[Origin, int]]
+class Granted(NamedTuple):
+    """The result of granting a lease."""
+
+    lease: int
+
+
+class Sequenced:
+    """The result of an entry with eventual writes."""
+
+    def __init__(self, watermarks: dict[Origin, int]) -> None:
+        self.watermarks = watermarks
+        """The highest sequence number of each origin in the entry."""
+
+
+class Retired(NamedTuple):
+    """The result of retiring the incarnations of a node up to and including `last`."""
+
+    last: Origin
+
+
 ApplyResult = (
     WriteResult
-    | bytes
+    | TxnResult
     | Vote
     | AlreadyResolved
     | Locked
     | Decision
+    | Granted
+    | Expired
+    | Sequenced
+    | Retired
     | MapChanged
     | KvnodeError
-    | Sequenced
-    | Origin
-    | int
-    | Expired
     | None
 )
-"""Of a strong write; of a transaction (a serialized `TxnResponse`); of a vote; of a decision; of a new map; of eventual writes:
-those that got their place; the last life of a node that is retired; the id of a new lease; of
-an expiry or a revocation."""
+"""The result of any entry. A `KvnodeError` means that the command was rejected. Commands without a result
+return None."""

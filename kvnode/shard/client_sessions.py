@@ -44,6 +44,19 @@ class WriteResult(Value):
         return self.revision, self.existed, self.sequence_offset
 
 
+class TxnResult(Value):
+    """The result of an executed transaction."""
+
+    __slots__ = ("response",)
+
+    def __init__(self, response: bytes) -> None:
+        self.response = response
+        """The serialized `TxnResponse`."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return (self.response,)
+
+
 class CompareFailure(NamedTuple):
     """A strong write did not take effect: the key's revision was another one. (No exception: that would keep alive all that
     whoever raises it has in hand.)"""
@@ -57,7 +70,7 @@ class CompareFailure(NamedTuple):
 
 
 RequestId = kv.RequestId | kv_pb2.RequestId
-Result = WriteResult | CompareFailure | bytes
+Result = WriteResult | CompareFailure | TxnResult
 """Of a put or delete; of one that compared in vain; of a transaction: its serialized `TxnResponse`."""
 
 
@@ -187,8 +200,8 @@ class ClientSessions:
 
 
 def _size(result: Result) -> int:
-    if isinstance(result, bytes):
-        return RESULT_OVERHEAD_BYTES + len(result)
+    if isinstance(result, TxnResult):
+        return RESULT_OVERHEAD_BYTES + len(result.response)
     return RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
 
 
@@ -202,8 +215,8 @@ def _encode(name: bytes, session: _Session) -> bytes:
     )
     for sequence, result in session.results.items():
         stored = row.results.add(sequence=sequence)
-        if isinstance(result, bytes):
-            stored.response = result
+        if isinstance(result, TxnResult):
+            stored.response = result.response
         elif isinstance(result, CompareFailure):
             stored.compare_failed, stored.message = result
         else:
@@ -218,4 +231,4 @@ def _decode_result(stored: replication_pb2.ClientSession.Result) -> Result:
         return CompareFailure(stored.compare_failed, stored.message)
     if stored.revision:
         return WriteResult(stored.revision, stored.existed, stored.sequence_offset)
-    return stored.response
+    return TxnResult(stored.response)

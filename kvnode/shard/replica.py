@@ -25,6 +25,7 @@ from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
 from kvnode.shard import gc
+from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import PendingProposal, Proposals
@@ -494,14 +495,14 @@ class Replica:
         self.freshness.on_applied(self.applied)
         return machine.applied < last
 
-    def _after_apply(self, entry: Entry, result: object) -> None:
-        if isinstance(result, list):
-            for origin, sequence in result:
+    def _after_apply(self, entry: Entry, result: ApplyResult) -> None:
+        if isinstance(result, Sequenced):
+            for origin, sequence in result.watermarks.items():
                 self.holder.on_sequenced(origin, sequence)
             if self.is_leader and entry.term == self.raft.term:
                 self._sequencer.on_applied()
-        elif isinstance(result, Origin):
-            self.holder.on_sequenced(result, EVERYTHING)
+        elif isinstance(result, Retired):
+            self.holder.on_sequenced(result.last, EVERYTHING)
         if self.is_leader and entry.index == self.raft.term_start_index:
             # Only now the watermarks say everything that earlier leaders put into the log.
             self._sequencer.start()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -19,12 +19,10 @@ from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
 from kvnode.shard.expiry import AGE_FIELDS
 from kvnode.shard.leases import LEASE_FIELDS
+from kvnode.shard.state import Position
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
 from kvnode.types import Index, Term
-
-if TYPE_CHECKING:
-    from kvnode.shard.state import Position
 
 META_FIELDS: Final = struct.Struct(">QQQQQQQ")
 HORIZON_FIELDS: Final = struct.Struct(">QQQQ")

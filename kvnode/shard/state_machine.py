@@ -7,7 +7,12 @@ Owns the meaning of every command. Deterministic: the same entries give the same
 from __future__ import annotations
 
 import struct
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final
+
+import xxhash
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.lease_ids import OWNER_MAX
@@ -15,6 +20,7 @@ from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import (
     CompareFailed,
+    DamagedRow,
     InvalidRequest,
     KvnodeError,
     LeaseEnded,
@@ -24,31 +30,276 @@ from kvnode.errors import (
 )
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
-from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
+from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
+from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, decode_write, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import ApplyResult, Decision, Expired
-from kvnode.shard.client_sessions import CompareFailure, RequestId, Result, WriteResult
+from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
+from kvnode.shard.blocked_writes import BlockedWrites
+from kvnode.shard.client_sessions import (
+    ClientSessions,
+    CompareFailure,
+    RequestId,
+    Result,
+    TxnResult,
+    WriteResult,
+)
 from kvnode.shard.counters import changed
 from kvnode.shard.evaluate import Operations, ReadSet, check_puts, effects_of, locks_of
-from kvnode.shard.event_buffer import Source
-from kvnode.shard.expiry import Due
+from kvnode.shard.event_buffer import EventBuffer, Source
+from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
-from kvnode.shard.state import HISTORY, WAITING, State
-from kvnode.shard.superseded import Settled, SupersededRecord
-from kvnode.shard.transaction_table import AlreadyResolved, Locked, Prepared, TxnOutcome, Vote
-from kvnode.shard.version import Version, encode_version
-from kvnode.types import Entry, Hlc, Index, Origin
+from kvnode.shard.placement import MapChanged, PlacementState, Table
+from kvnode.shard.row_validation import HORIZON_FIELDS, META_FIELDS, readable
+from kvnode.shard.sequences import Sequences, sequential_key
+from kvnode.shard.state import (
+    CLIENT,
+    DATA,
+    ENDED,
+    HISTORY,
+    HORIZONS,
+    META,
+    PREPARED,
+    SUPERSEDED,
+    TOMBSTONE,
+    WAITING,
+    Position,
+)
+from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
+from kvnode.shard.transaction_table import (
+    AlreadyResolved,
+    Locked,
+    Prepared,
+    TransactionTable,
+    TxnOutcome,
+    Vote,
+)
+from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.types import Entry, Hlc, Index, Origin, Term
 
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
+_hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 Command = kv.PutCommand | Sequencing | replication_pb2.Command
 
 
-class StateMachine(State):
-    """Feed with `apply`, entry by entry."""
+class StateMachine:
+    """The replicated state of one shard, stored in a `Table`. Only `apply` changes it, one entry at a time."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+        self.transactions = TransactionTable()
+        self.events = EventBuffer()
+        self.reload()
+
+    @readable("the stored state of a shard")
+    def reload(self) -> None:
+        """Reads what the table's last freeze, or a snapshot, says about the whole."""
+        self.applied: Index = 0
+        self.applied_term: Term = 0
+        self.torn_by: DamagedRow | None = None
+        """An entry met this, and is half applied: nothing is read, applied or flushed until a snapshot replaces it all."""
+        self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
+        self.sequenced = Watermarks()
+        self.settled: list[Settled] = []
+        """Eventual writes that somebody may want to hear of, since `Replica.ready` took them."""
+        row = self.table.get(META)
+        if row is not None:
+            (
+                self.applied,
+                self.applied_term,
+                self.state_hash,
+                self.horizon,
+                self.superseded_total,
+                self.keys,
+                self.tombstones,
+            ) = META_FIELDS.unpack_from(row)
+            self.sequenced = decode_watermarks(row[META_FIELDS.size :])
+        self.events.reset(self.applied)
+        history = self.table.get(HISTORY)
+        self.history: Hlc = _U64.unpack(history)[0] if history else 0
+        """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
+        self.place = PlacementState(self.table)
+        self.expiry = Expiry(self.table)
+        self.sequences = Sequences(self.table, DATA)
+        self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
+        self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
+        """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
+        for value in self._rows(SUPERSEDED):
+            record = decode_superseded(value)
+            self.superseded[record.origin, record.sequence] = record
+        horizons = self.table.get(HORIZONS)
+        session_horizon, session_time, horizon, ends = (
+            HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
+        )
+        self.clients = ClientSessions()
+        self.clients.restore(self._rows(CLIENT), session_horizon, session_time)
+        # (Whoever waits for an end looks again: it may have come with these rows.)
+        self.transactions = TransactionTable(releases=self.transactions.releases + 1)
+        self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
+        self.waiting = BlockedWrites()
+        for key, row in self.table.scan(WAITING, _after(WAITING)):
+            self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
+
+    def _rows(self, space: bytes) -> Iterator[bytes]:
+        return (row for _, row in self.table.scan(space, _after(space)))
+
+    @staticmethod
+    @readable("the stored position of a shard")
+    def position(meta_row: bytes | None) -> Position:
+        """What a flushed META row stands for; (0, 0) without one."""
+        return Position(0, 0) if meta_row is None else Position(*META_FIELDS.unpack_from(meta_row)[:2])
+
+    def before_freeze(self) -> None:
+        """Writes what the applied index implies into the table, so that it is flushed in the same transaction."""
+        meta = META_FIELDS.pack(
+            self.applied,
+            self.applied_term,
+            self.state_hash,
+            self.horizon,
+            self.superseded_total,
+            self.keys,
+            self.tombstones,
+        )
+        self.table.put(META, meta + self.sequenced.encode())
+        self.expiry.before_freeze()
+        clients = self.clients
+        transactions = self.transactions
+        horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
+        if any(horizons):
+            self.table.put(HORIZONS, HORIZON_FIELDS.pack(*horizons))
+        for name, row in clients.rows_due():
+            self._put_or_delete(CLIENT + name, row)
+        for txn, row in transactions.prepared_rows_due():
+            self._put_or_delete(PREPARED + _U64.pack(txn.start) + txn.id, row)
+        for number, row in transactions.ended_rows_due():
+            self._put_or_delete(ENDED + _U64.pack(number), row)
+
+    def _put_or_delete(self, key: bytes, row: bytes | None) -> None:
+        if row is None:
+            self.table.delete(key)
+        else:
+            self.table.put(key, row)
+
+    # ---- reading ----------------------------------------------------------------------------------------------------
+
+    def place_of(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
+        """Where an eventual write took effect, and its key; 0: not lately. A search, as few ask, and mostly for the latest."""
+        for placed in reversed(self.placed):
+            if placed[1] == sequence and placed[0] == origin:
+                return placed[2], placed[3]
+        return 0, b""
+
+    @property
+    def sequence_suffix(self) -> bytes:
+        """The digits that a sequential put would probably get if it were proposed now."""
+        return sequential_key(b"", self.applied + 1 + self.sequences.offset)
+
+    def version(self, key: bytes) -> Version | None:
+        """The key's version, a tombstone too; None where nothing is remembered."""
+        self._check_whole()
+        row = self.table.get(DATA + key)
+        return None if row is None else decode_version(row)
+
+    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
+        """Versions with start <= key < end in key order, or backwards, tombstones too."""
+        self._check_whole()
+        for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
+            yield key[1:], decode_version(row)
+
+    def tear(self, by: DamagedRow) -> None:
+        """See `torn_by`. Watches go on at other replicas."""
+        self.torn_by = by
+        self.events.reset(self.applied)
+
+    def _check_whole(self) -> None:
+        if self.torn_by is not None:
+            raise DamagedRow(self.torn_by.message, **self.torn_by.metadata)
+
+    # ---- writing ----------------------------------------------------------------------------------------------------
+
+    def _write(
+        self,
+        index: Index,
+        key: bytes,
+        value: bytes | None,
+        old: Version | None,
+        hlc: Hlc,
+        strong: Index,
+        node: str,
+        incarnation: int,
+        expires: int = 0,
+        lease: int = 0,
+    ) -> None:
+        existed = old is not None and old.value is not None
+        create = old.create_revision if old is not None and existed and value is not None else index
+        number = old.version + 1 if old is not None and existed and value is not None else 1
+        row = encode_version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+        self.expiry.on_write(key, old, expires, lease)
+        self.table.put(DATA + key, row)
+        self.events.add(self.applied + 1, key, row, old if existed else None)
+        self.keys += (value is not None) - existed
+        if value is None:
+            tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key
+            # (One entry may write a key twice: where writes have waited for a transaction.)
+            self.tombstones += self.table.get(tombstone) is None
+            self.table.put(tombstone, b"")
+        self._mix(key + row)
+
+    def _tombstones(self, up_to: Index) -> Iterator[tuple[bytes, bytes]]:
+        # (Not from the beginning: until the next flush that would pass over all that were collected.)
+        return self.table.scan(
+            TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
+        )
+
+    def _collect(self, horizon: Index) -> None:
+        for row_key, _ in list(self._tombstones(horizon)):
+            place = _U64.unpack_from(row_key, 1)[0]
+            key = row_key[9:]
+            self.table.delete(row_key)
+            self.tombstones -= 1
+            version = self.version(key)
+            if version is not None and version.value is None and version.place == place:
+                self.table.delete(DATA + key)
+                self._mix(key)
+        self.horizon = max(self.horizon, horizon)
+
+    def oldest_tombstones(self, count: int, up_to: Index) -> Index:
+        """The horizon that collects at most `count` tombstones, none newer than `up_to`; 0 when there is none."""
+        horizon = 0
+        for row_key, _ in self._tombstones(up_to):
+            horizon = _U64.unpack_from(row_key, 1)[0]
+            count -= 1
+            if count <= 0:
+                break
+        return horizon
+
+    def tombstone_bytes(self) -> int:
+        """Estimate the size of the tombstones from the oldest ones. Each has two rows that contain its key."""
+        sizes = (
+            [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
+            if self.tombstones
+            else []
+        )
+        return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)
+
+    def _remember_superseded(self, record: SupersededRecord) -> None:
+        self.superseded_total += 1
+        self.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
+        self.superseded[record.origin, record.sequence] = record
+        if len(self.superseded) > limits.SUPERSEDED_KEPT_PER_SHARD:
+            self.superseded.popitem(last=False)
+            self.table.delete(
+                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD)
+            )
+        self._mix(record.key)
+
+    def _mix(self, data: bytes) -> None:
+        self.state_hash = _hash(data, self.state_hash)
+
+    # ---- applying ----
 
     def apply(self, entry: Entry) -> ApplyResult:
         """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
@@ -82,7 +333,7 @@ class StateMachine(State):
         # (What was refused may be tried again under the same name.)
         if isinstance(result, CompareFailed):
             self._record(index, request, CompareFailure(int(result.metadata["revision"]), result.message))
-        elif isinstance(result, (WriteResult, bytes)):
+        elif isinstance(result, (WriteResult, TxnResult)):
             self._record(index, request, result)
         return result
 
@@ -98,60 +349,49 @@ class StateMachine(State):
             return self._strong(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
             return self._sequence_all(index, command.hlc, command.writes)
-        operation = command.WhichOneof("operation")
+        operation = command.WhichOneof("operation") or ""
+        invariant(operation in COMMANDS, "entry %s has the unknown operation %r", index, operation)
         writer = command.request.session if command.HasField("request") else b""
         self.events.source = Source(
             TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer
         )
-        if operation == "put":
-            put = command.put
-            expected = put.if_revision if put.HasField("if_revision") else None
-            key = self.sequences.allocate(put.key, index) if put.sequential else put.key
-            result = self._strong(
-                index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
-            )
-            if put.sequential and isinstance(result, WriteResult):
-                result.sequence_offset = self.sequences.offset
-            return result
-        if operation == "delete":
-            delete = command.delete
-            expected = delete.if_revision if delete.HasField("if_revision") else None
-            return self._strong(index, command.hlc, delete.key, None, expected)
-        if operation == "sequence":
-            return self._sequence_all(
-                index, command.hlc, [write_of(write) for write in command.sequence.writes]
-            )
-        if operation == "transact":
-            return self._transact(index, command.hlc, command.transact.part)
-        if operation == "prepare":
-            return self._prepare(index, command.prepare)
-        if operation == "decide":
-            return self._decide(index, command)
-        if operation == "resolve":
-            end, prepared = self.transactions.on_resolve(command.resolve)
-            self._end(index, command.hlc, command.resolve.transaction, end, prepared)
-            return Decision(end)
-        if operation == "grant":
-            return self._grant(index, command.grant)
-        if operation == "revoke":
-            return self._revoke(index, command.revoke.lease)
-        if operation == "expire":
-            return self._expire(index, list(command.expire.renew))
-        if operation == "forget":
-            self.transactions.on_forget(txn_of(one) for one in command.forget.transactions)
-        elif operation == "collect":
-            self._collect(command.collect.horizon)
-        elif operation == "retire":
-            return self.sequenced.retire(Origin(command.retire.node, command.retire.incarnation))
-        elif operation == "configure":
-            self._mix(self.place.configure(command.configure))
-        elif operation == "cluster":
-            changed = self.place.change_map(command.cluster)
-            self._mix(_U64.pack(changed.epoch))
-            return changed
-        else:
-            invariant(operation in ("term_start", "made_up"), f"entry {index}: unknown operation {operation}")
-        return None
+        return COMMANDS[operation](self, index, command)
+
+    # ---- maintenance commands ----
+
+    def _on_term_start(self, index: Index, command: replication_pb2.Command) -> None:
+        """Do nothing. The entry exists so that a new leader commits an entry of its own term."""
+
+    def _on_collect(self, index: Index, command: replication_pb2.Command) -> None:
+        self._collect(command.collect.horizon)
+
+    def _on_configure(self, index: Index, command: replication_pb2.Command) -> None:
+        self._mix(self.place.configure(command.configure))
+
+    def _on_cluster(self, index: Index, command: replication_pb2.Command) -> MapChanged:
+        result = self.place.change_map(command.cluster)
+        self._mix(_U64.pack(result.epoch))
+        return result
+
+    # ---- strong writes ----
+
+    def _on_put(self, index: Index, command: replication_pb2.Command) -> WriteResult | KvnodeError | Locked:
+        put = command.put
+        expected = put.if_revision if put.HasField("if_revision") else None
+        key = self.sequences.allocate(put.key, index) if put.sequential else put.key
+        result = self._strong(
+            index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
+        )
+        if put.sequential and isinstance(result, WriteResult):
+            result.sequence_offset = self.sequences.offset
+        return result
+
+    def _on_delete(
+        self, index: Index, command: replication_pb2.Command
+    ) -> WriteResult | KvnodeError | Locked:
+        delete = command.delete
+        expected = delete.if_revision if delete.HasField("if_revision") else None
+        return self._strong(index, command.hlc, delete.key, None, expected)
 
     def _strong(
         self,
@@ -212,19 +452,22 @@ class StateMachine(State):
 
     # ---- leases and expiry ------------------------------------------------------------------------------------------
 
-    def _grant(self, index: Index, command: replication_pb2.GrantCommand) -> int:
-        lease = lease_id(self.history, index, command.shard, command.owner & OWNER_MAX)
-        self.expiry.leases.grant(lease, command.ttl_ms, self.expiry.age_ms)
-        return lease
+    def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
+        grant = command.grant
+        lease = lease_id(self.history, index, grant.shard, grant.owner & OWNER_MAX)
+        self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.age_ms)
+        return Granted(lease)
 
-    def _revoke(self, index: Index, lease: int) -> Expired:
+    def _on_revoke(self, index: Index, command: replication_pb2.Command) -> Expired:
+        lease = command.revoke.lease
         unknown = self._unknown_of([lease])
         return Expired(
             unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked))
         )
 
-    def _expire(self, index: Index, renewed: list[int]) -> Expired:
+    def _on_expire(self, index: Index, command: replication_pb2.Command) -> Expired:
         """Renewals come first: what has reached the leader in time is not too late."""
+        renewed = list(command.expire.renew)
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.age_ms)
         is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
@@ -247,10 +490,11 @@ class StateMachine(State):
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
-    def _transact(
-        self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart
-    ) -> bytes | Locked | KvnodeError:
+    def _on_transact(
+        self, index: Index, command: replication_pb2.Command
+    ) -> TxnResult | Locked | KvnodeError:
         """A transaction inside this shard."""
+        part = command.transact.part
         self.sequences.allocate_all(part, index)
         locked = self._locked(locks_of(part))
         if locked is not None:
@@ -263,21 +507,23 @@ class StateMachine(State):
             results = reading.results(branch, index)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._take_effect(branch, index, index, hlc)
+        self._take_effect(branch, index, index, command.hlc)
         read_at = [kv_pb2.SessionPosition(revision=index)]  # The router adds the shard's number.
-        return kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at).SerializeToString()
+        response = kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
+        return TxnResult(response.SerializeToString())
 
     def _take_effect(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
         for key, value, old, lifetime in list(effects_of(branch, self)):
             self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
-    def _prepare(
-        self, index: Index, command: replication_pb2.PrepareCommand
+    def _on_prepare(
+        self, index: Index, command: replication_pb2.Command
     ) -> Vote | AlreadyResolved | Locked | KvnodeError:
         """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
         transactions = self.transactions
-        txn = txn_of(command.transaction)
-        part = command.part
+        prepare = command.prepare
+        txn = txn_of(prepare.transaction)
+        part = prepare.part
         known = transactions.prepared.get(txn)
         end = transactions.end_of(txn)
         if end is not None:
@@ -310,11 +556,11 @@ class StateMachine(State):
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         if known is None:
-            transactions.on_prepare(command, index, matched, wanted)
+            transactions.on_prepare(prepare, index, matched, wanted)
             self._mix(txn.id)
         return vote
 
-    def _decide(self, index: Index, command: replication_pb2.Command) -> Decision:
+    def _on_decide(self, index: Index, command: replication_pb2.Command) -> Decision:
         """In the anchor's log: the decision, unless there is one. The client's request is executed here, at most once."""
         decide = command.decide
         txn = txn_of(decide.transaction)
@@ -327,15 +573,25 @@ class StateMachine(State):
                 decide.commit = False
         end, prepared = self.transactions.on_decide(decide, command.hlc)
         if end.committed and prepared is not None and command.HasField("request"):
-            self._record(index, command.request, decide.response)
+            self._record(index, command.request, TxnResult(decide.response))
         self._end(index, command.hlc, decide.transaction, end, prepared)
-        if known is None or isinstance(known, bytes):
-            return Decision(end, executed=known)
+        if known is None:
+            return Decision(end)
+        if isinstance(known, TxnResult):
+            return Decision(end, executed=known.response)
         if isinstance(known, SessionExpired):
             return Decision(end, refused=known)
         return Decision(
             end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction")
         )
+
+    def _on_resolve(self, index: Index, command: replication_pb2.Command) -> Decision:
+        end, prepared = self.transactions.on_resolve(command.resolve)
+        self._end(index, command.hlc, command.resolve.transaction, end, prepared)
+        return Decision(end)
+
+    def _on_forget(self, index: Index, command: replication_pb2.Command) -> None:
+        self.transactions.on_forget([txn_of(transaction) for transaction in command.forget.transactions])
 
     def _end(
         self,
@@ -378,12 +634,20 @@ class StateMachine(State):
 
     # ---- eventual writes --------------------------------------------------------------------------------------------
 
-    def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> list[tuple[Origin, int]]:
+    def _on_retire(self, index: Index, command: replication_pb2.Command) -> Retired:
+        last = Origin(command.retire.node, command.retire.incarnation)
+        self.sequenced.retire(last)
+        return Retired(last)
+
+    def _on_sequence(self, index: Index, command: replication_pb2.Command) -> Sequenced:
+        return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
+
+    def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
         """Answers how far each origin's writes in it go."""
         reached: dict[Origin, int] = {}
         for write in writes:
             reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
-        return list(reached.items())
+        return Sequenced(reached)
 
     def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
         """An eventual write gets its place: here, or where the transaction ends that has its key locked."""
@@ -439,6 +703,32 @@ class StateMachine(State):
             self.placed.append((origin, sequence, index, key))
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
                 self.placed.popleft()
+
+
+COMMANDS: Final[dict[str, Callable[[StateMachine, Index, replication_pb2.Command], ApplyResult]]] = {
+    "term_start": StateMachine._on_term_start,
+    "collect": StateMachine._on_collect,
+    "configure": StateMachine._on_configure,
+    "cluster": StateMachine._on_cluster,
+    "put": StateMachine._on_put,
+    "delete": StateMachine._on_delete,
+    "grant": StateMachine._on_grant,
+    "revoke": StateMachine._on_revoke,
+    "expire": StateMachine._on_expire,
+    "transact": StateMachine._on_transact,
+    "prepare": StateMachine._on_prepare,
+    "decide": StateMachine._on_decide,
+    "resolve": StateMachine._on_resolve,
+    "forget": StateMachine._on_forget,
+    "sequence": StateMachine._on_sequence,
+    "retire": StateMachine._on_retire,
+    "made_up": StateMachine._on_term_start,
+}
+"""The handler of each operation of `replication_pb2.Command`. Any other operation violates an invariant."""
+
+
+def _after(prefix: bytes) -> bytes:
+    return bytes([prefix[0] + 1])
 
 
 def source_of(write: Write) -> Source:

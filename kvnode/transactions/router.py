@@ -9,6 +9,7 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.transactions.coordinators import Coordinators
@@ -80,9 +81,9 @@ class TransactionRouter:
         result = await self._local.execute(
             replica, command, locks_of(part, replica.machine.sequence_suffix), context
         )
-        if not isinstance(result, bytes):
+        if not isinstance(result, TxnResult):
             raise InvalidRequest("request", "this id belongs to another request, which was not a transaction")
-        response = kv_pb2.TxnResponse.FromString(result)
+        response = kv_pb2.TxnResponse.FromString(result.response)
         for position in response.read_at[:1]:
             position.shard = replica.shard
         response.served.append(self._local.served(replica, STRONG, b""))

@@ -14,7 +14,7 @@ from itertools import islice
 
 from kvapi.v1 import kv_pb2
 from kvnode.shard.event_buffer import behind
-from kvnode.shard.state import State
+from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version
 from kvnode.types import Index
 from kvnode.watch.event_batch import ENCODE_US, LOOKS_MAX, VISIT_US, Budget, is_full
@@ -24,7 +24,7 @@ from kvnode.watch.filter import Filter
 class Scan:
     """Of the state that is applied now. Its history must reach back to `index` whenever it is read."""
 
-    def __init__(self, state: State, wanted: Filter, known: Index) -> None:
+    def __init__(self, state: StateMachine, wanted: Filter, known: Index) -> None:
         """`known`: the caller has the state of that index."""
         self._state = state
         self._filter = wanted

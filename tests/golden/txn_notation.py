@@ -14,6 +14,7 @@ from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import ApplyResult, Decision
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Txn
@@ -180,6 +181,6 @@ def said_applied(result: ApplyResult) -> str:
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):
         return result.reason
-    if isinstance(result, bytes):
-        return said_outcome(kv_pb2.TxnResponse.FromString(result))
+    if isinstance(result, TxnResult):
+        return said_outcome(kv_pb2.TxnResponse.FromString(result.response))
     return "done"

@@ -18,7 +18,7 @@ from kvctl.commands import import_export
 from kvctl.formats import jsonl
 from kvnode.backup import restore
 from kvnode.config.settings import Config
-from kvnode.shard.state import State
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 
@@ -100,7 +100,7 @@ def why_not_restored(
         return f"the restore failed: {error!r}"
     found = {}
     for shard in range(config.cluster.shards):
-        state = State(Table(shard, store))
+        state = StateMachine(Table(shard, store))
         for key, one in state.scan(b"", None):
             if shard_of(key, config.cluster.shards) != shard or one.revision > state.applied:
                 return f"shard {shard} begins at index {state.applied}, and has {key!r} at revision {one.revision}"

@@ -48,12 +48,11 @@ class Watermarks:
             known.node == origin.node and known.incarnation < origin.incarnation for known in self._latest
         )
 
-    def retire(self, last: Origin) -> Origin:
+    def retire(self, last: Origin) -> None:
         """Everything that this life of the node, or one before it, ever accepted has a place in the log. Answers `last`."""
         for origin in [o for o in self._latest if o.node == last.node and o.incarnation <= last.incarnation]:
             del self._latest[origin]
         self._retired[last.node] = max(last.incarnation, self._retired.get(last.node, 0))
-        return last
 
     def encode(self) -> bytes:
         """As stored behind the fields of a shard's position."""

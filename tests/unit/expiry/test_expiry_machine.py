@@ -66,7 +66,7 @@ def test_key_stays_for_its_whole_time_and_until_an_entry_ends_it() -> None:
 def test_keys_that_a_transaction_has_locked_expire_behind_its_end() -> None:
     """Others do not wait for them."""
     shard = Shard()
-    lease = shard.apply(grant={"ttl_ms": 100})
+    lease = shard.apply(grant={"ttl_ms": 100}).lease
     for put in ({"key": b"a", "ttl_ms": 100}, {"key": b"b", "lease": lease}, {"key": b"c", "ttl_ms": 200}):
         shard.apply(put=put)
     shard.prepare(compare=[{"key": key, "exists": True} for key in (b"a", b"b")])
@@ -78,7 +78,7 @@ def test_keys_that_a_transaction_has_locked_expire_behind_its_end() -> None:
 def test_lease_that_ends_between_vote_and_commit_takes_the_key_with_it() -> None:
     """The vote stands, also when it is asked for again, and the lease does not come back."""
     shard = Shard()
-    lease = shard.apply(grant={"ttl_ms": 5_000})
+    lease = shard.apply(grant={"ttl_ms": 5_000}).lease
     then = [{"put": {"key": b"{k}", "lease": lease, "sequential": True}}]
     vote = shard.prepare(then=then)
     shard.apply(revoke={"lease": lease})
@@ -108,7 +108,7 @@ def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> 
 def test_kept_lease_that_is_revoked_between_vote_and_commit_takes_the_key_with_it() -> None:
     """The lock delays the deletion, and the commit must not save the key from it."""
     shard = Shard()
-    lease = shard.apply(grant={"ttl_ms": 5_000})
+    lease = shard.apply(grant={"ttl_ms": 5_000}).lease
     shard.apply(put={"key": b"k", "lease": lease})
     shard.prepare(then=[{"put": {"key": b"k", "keep_ttl": True}}])
     shard.apply(revoke={"lease": lease})

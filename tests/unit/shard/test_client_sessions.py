@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
-from kvnode.shard.client_sessions import IDLE, SKEW
+from kvnode.shard.client_sessions import IDLE, SKEW, TxnResult
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import Locked
 from tests.support.state_machine import (
@@ -117,7 +117,7 @@ def test_transaction_whose_reads_are_too_large_tried_again_may_execute(
     assert isinstance(machine.transact(one, request=request(A, 1)), Exception)
     assert machine.value() is None
     machine.delete(b"large")
-    assert isinstance(machine.transact(one, request=request(A, 1)), bytes)
+    assert isinstance(machine.transact(one, request=request(A, 1)), TxnResult)
     assert machine.value() == b"t"
 
 
@@ -223,7 +223,7 @@ def test_results_of_all_clients_too_large_forget_the_longest_idle(monkeypatch: p
     assert isinstance(machine.transact(read, NOW, request(A, 1)), SessionExpired)
     machine = machine.reloaded()
     machine.transact(read, NOW, request(B, 2, started=NOW + 1))
-    assert isinstance(machine.transact(read, NOW, request(B, 1)), bytes)
+    assert isinstance(machine.transact(read, NOW, request(B, 1)), TxnResult)
     assert len(machine.clients) == 1
 
 
@@ -240,7 +240,7 @@ def test_results_of_one_client_too_large_forget_its_oldest(monkeypatch: pytest.M
     machine.transact(read, NOW, request(B, 3))
     assert isinstance(machine.transact(read, NOW, request(B, 1)), SessionExpired)
     assert [
-        isinstance(machine.transact(read, NOW, one), bytes)
+        isinstance(machine.transact(read, NOW, one), TxnResult)
         for one in (request(A, 1), request(B, 2), request(B, 3))
     ] == [True] * 3
 
@@ -298,7 +298,7 @@ def test_request_of_a_transaction_that_was_aborted_may_be_tried_again() -> None:
     assert not machine.decide(txn(1), request=request(A, 1)).end.committed  # type: ignore[attr-defined]
     machine.prepare(txn(2), part(put()))
     assert machine.decide(txn(2), request=request(A, 1), response=b"r").end.committed  # type: ignore[attr-defined]
-    assert machine.transact(part(), request=request(A, 1)) == b"r"
+    assert machine.transact(part(), request=request(A, 1)) == TxnResult(b"r")
 
 
 def test_repeated_decision_records_its_request_once() -> None:

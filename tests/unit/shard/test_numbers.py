@@ -7,6 +7,7 @@ import pytest
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import NotANumber
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.counters import NUMBER_MAX, NUMBER_MIN, parse
 from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 
@@ -28,8 +29,8 @@ def adding(sequence: int, by: int, base: int = 99, key: bytes = b"k") -> replica
 
 def answer(outcome: object) -> kv_pb2.TxnResponse:
     """Of a transaction inside the shard."""
-    assert isinstance(outcome, bytes), outcome
-    return kv_pb2.TxnResponse.FromString(outcome)
+    assert isinstance(outcome, TxnResult), outcome
+    return kv_pb2.TxnResponse.FromString(outcome.response)
 
 
 @pytest.mark.parametrize(

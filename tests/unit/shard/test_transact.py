@@ -7,14 +7,15 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.transaction_table import Locked
 from tests.support.state_machine import NOW, Compare, Machine, delete, eventual, get, part, put, ranged, txn
 
 
 def response(result: object) -> kv_pb2.TxnResponse:
     """What the client gets."""
-    assert isinstance(result, bytes)
-    return kv_pb2.TxnResponse.FromString(result)
+    assert isinstance(result, TxnResult)
+    return kv_pb2.TxnResponse.FromString(result.response)
 
 
 def test_transaction_whose_comparisons_hold_takes_its_first_branch() -> None:
@@ -119,6 +120,6 @@ def test_transaction_in_the_way_of_locks_is_not_done(held: object, asked: object
     machine.prepare(txn(5), held)  # type: ignore[arg-type]
     result = machine.transact(asked)  # type: ignore[arg-type]
     assert (result == Locked((txn(5),))) is in_the_way
-    assert isinstance(result, bytes) is not in_the_way
+    assert isinstance(result, TxnResult) is not in_the_way
     machine.decide(txn(5))
-    assert isinstance(machine.transact(asked), bytes)  # type: ignore[arg-type]
+    assert isinstance(machine.transact(asked), TxnResult)  # type: ignore[arg-type]

@@ -13,6 +13,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from tests.support.state_machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
 
@@ -442,4 +443,4 @@ def test_response_recorded_with_a_decision_is_the_clients() -> None:
     machine.prepare(ONE, part(put()))
     name = kv_pb2.RequestId(session=bytes(16), sequence=1, started=NOW)
     machine.decide(ONE, request=name, response=response)
-    assert machine.reloaded().transact(part(), request=name) == response
+    assert machine.reloaded().transact(part(), request=name) == TxnResult(response)

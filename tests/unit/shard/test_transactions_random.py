@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
 from kvnode.types import Txn
@@ -240,8 +241,8 @@ def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(
                 state[rest[0]] = rest[1]
         elif what == "transact":
             result = machine.transact(rest[0])
-            if isinstance(result, bytes):
-                response = kv_pb2.TxnResponse.FromString(result)
+            if isinstance(result, TxnResult):
+                response = kv_pb2.TxnResponse.FromString(result.response)
                 assert response.succeeded == holds(state, rest[0])
                 branch = rest[0].then if response.succeeded else rest[0].otherwise
                 assert shown(response.results) == run_branch(state, branch)
