@@ -95,6 +95,7 @@ SERVER = (
     "kvnode/protocol/raft/leader.py",
     "kvnode/protocol/raft/leader_history.py",
     "kvnode/protocol/raft/log.py",
+    "kvnode/protocol/raft/messages.py",
     "kvnode/protocol/raft/progress.py",
     "kvnode/protocol/raft/quorum.py",
     "kvnode/protocol/raft/role.py",

@@ -2,29 +2,28 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
 from kvnode.codec import protobuf
-from kvnode.types import Entry, Index
-
-if TYPE_CHECKING:
-    from kvnode.protocol.raft.core import Raft
+from kvnode.types import Entry, Index, Shard, Term
 
 _parse: Final = replication_pb2.ShardAppend.FromString
 
 
-def shard_append(r: Raft, previous: Index, entries: list[Entry]) -> replication_pb2.ShardAppend:
+def shard_append(
+    shard: Shard, term: Term, previous: Index, previous_term: Term, commit: Index, entries: list[Entry]
+) -> replication_pb2.ShardAppend:
     """With the entries behind `previous`."""
     out = BytesWriter()
     one = BytesWriter()
-    protobuf.write_varint(out, 1, r.shard)
-    protobuf.write_varint(out, 2, r.term)
+    protobuf.write_varint(out, 1, shard)
+    protobuf.write_varint(out, 2, term)
     protobuf.write_varint(out, 3, previous)
-    protobuf.write_varint(out, 4, r.log.term(previous) or 0)
-    protobuf.write_varint(out, 5, r.commit)
+    protobuf.write_varint(out, 4, previous_term)
+    protobuf.write_varint(out, 5, commit)
     for entry in entries:
         one.truncate(0)
         protobuf.write_varint(one, 1, entry.term)

@@ -113,11 +113,11 @@ class AppendPipeline:
             shard = result.shard
             if shard not in self._replicas:  # This node has given it up meanwhile.
                 continue
-            raft = self._replicas[shard].raft
-            raft.on_append_result(self.peer, result, now)
+            replica = self._replicas[shard]
+            replica.on_append_result(self.peer, result, now)
             if result.success:
                 self._times.on_append(shard, self.peer, result.index, sent, timing)
-                self._times.on_commit(shard, raft.commit, self.peer)
+                self._times.on_commit(shard, replica.raft.commit, self.peer)
             self._driver.wake(shard)
 
     def _on_append_failed(self, request: replication_pb2.AppendRequest) -> None:

@@ -14,27 +14,10 @@ The core is fed with `on_<event>(…, now)` and drained with `ready(now)`. A dri
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import Any
 
+from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
-
-
-class Send(NamedTuple):
-    """A request for a peer. Losing it is safe."""
-
-    to: NodeName
-    message: Any
-
-
-# (Plain classes: mypyc compiles their making, and not that of a named tuple.)
-
-
-class Answer:
-    """The answer to the peer's request that came with `token`."""
-
-    def __init__(self, token: Any, message: Any) -> None:
-        self.token = token
-        self.message = message
 
 
 class Reply:

@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import election_pb2
-from kvnode.protocol.ready import Answer, DurableMark, Reply
+from kvnode.protocol.raft.messages import Answer
+from kvnode.protocol.ready import DurableMark, Reply
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Index, Shard

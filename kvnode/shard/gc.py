@@ -12,8 +12,24 @@ from collections.abc import Sequence
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.raft.core import Raft
+from kvnode.protocol.raft.progress import Progress
 from kvnode.shard.state_machine import StateMachine
-from kvnode.types import NodeName, Origin
+from kvnode.types import Index, NodeName, Origin
+
+
+class FollowerReport:
+    """The state of a follower's own pending eventual writes, as of its latest append response."""
+
+    def __init__(self, base_min: Index, incarnation_min: int) -> None:
+        self.base_min = base_min
+        """None of these writes has a lower base index."""
+        self.incarnation_min = incarnation_min
+        """All writes of the follower's earlier incarnations are sequenced."""
+
+
+def _report(progress: Progress) -> FollowerReport:
+    context = progress.context
+    return context if isinstance(context, FollowerReport) else FollowerReport(0, 0)
 
 
 def due(
@@ -28,7 +44,7 @@ def due(
     commands = []
     if machine.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
-        floors = [min(p.applied, p.eventual_floor) for p in followers]
+        floors = [min(p.applied, _report(p).base_min) for p in followers]
         up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])
         if not waits_for_pending:
             up_to = min([machine.waiting.floor(machine.applied), *(p.applied for p in followers)])
@@ -36,7 +52,7 @@ def due(
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
     unplaced = [Origin(holder.me.node, holder.unplaced_life())]
-    unplaced += [Origin(peer, progress.unplaced_life) for peer, progress in raft.progress.items()]
+    unplaced += [Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()]
     for first in unplaced:
         if machine.sequenced.has_before(first):
             retire = replication_pb2.RetireCommand(node=first.node, incarnation=first.incarnation - 1)

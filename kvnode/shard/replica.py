@@ -22,8 +22,9 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
+from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
+from kvnode.protocol.ready import DurableMark, Ready, Reply
 from kvnode.shard import gc
 from kvnode.shard.apply_result import ApplyResult, Retired, Sequenced
 from kvnode.shard.pending_rows import PendingWriteRows
@@ -264,6 +265,17 @@ class Replica:
             return False
         del append.entries[count:]
         return True
+
+    def on_append_result(
+        self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
+    ) -> None:
+        """Handle a follower's response to an append, including the fields that `_complete` added to it."""
+        progress = self.raft.progress.get(sender)
+        if progress is not None and result.term == self.raft.term:
+            progress.context = gc.FollowerReport(result.eventual_floor, result.unplaced_life)
+            # Watchers on the follower see an entry only after the follower learns that it is committed.
+            progress.eager_commit = result.watched
+        self.raft.on_append_result(sender, result, now)
 
     def on_eventual(self, batch: replication_pb2.EventualBatch, token: object, now: Seconds) -> None:
         """A peer's eventual writes: answered with what is held once that is durable."""

@@ -16,8 +16,9 @@ from typing import Any
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
+from kvnode.protocol.raft.messages import Answer
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
+from kvnode.protocol.ready import DurableMark, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
@@ -437,7 +438,7 @@ class PureCluster:
     def _on_append_answer(
         self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
     ) -> None:
-        node.replica.raft.on_append_result(source, body, now)
+        node.replica.on_append_result(source, body, now)
 
     def _on_heartbeat(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
         lead, round_, echo, sent_at = body

@@ -135,7 +135,7 @@ class RouterHarness:
         if append is not None:
             last = append.previous_index + len(append.entries)
             result = replication_pb2.ShardAppendResult(term=append.term, success=True, index=last)
-            raft.on_append_result(to, result, self.loop.time())
+            self.replicas[shard].on_append_result(to, result, self.loop.time())
             self.driver.wake(shard)
 
     def want_snapshot(self, shard: int, to: str) -> None:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft import leader, leader_history
+from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Answer, Send
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:

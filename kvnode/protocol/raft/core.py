@@ -21,9 +21,9 @@ from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.raft import candidate, follower, leader, leader_history
 from kvnode.protocol.raft.configuration import Configuration, Configurations
 from kvnode.protocol.raft.log import RaftLog
+from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Answer, Send
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Shard, Term
 
 CAMPAIGNS_SKIPPED_MAX: Final = 4

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.ready import Answer
+from kvnode.protocol.raft.messages import Answer
 from kvnode.types import Entry, Index, NodeName, Seconds
 
 if TYPE_CHECKING:

@@ -15,10 +15,10 @@ from kvnode.codec.raft import shard_append
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
+from kvnode.protocol.raft.messages import Send
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
-from kvnode.protocol.ready import Send
 from kvnode.types import Entry, Index, NodeName, Seconds, Term
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     ):
         return None
     previous = progress.next - 1
-    append = shard_append(r, previous, entries)
+    append = shard_append(r.shard, r.term, previous, r.log.term(previous) or 0, r.commit, entries)
     progress.commit_sent = r.commit
     if r.commit_news_at is not None and all(one.commit_sent == r.commit for one in r.progress.values()):
         r.commit_news_at = None
@@ -212,16 +212,13 @@ def on_append_result(
     """AppendEntries, the leader's rules (figure 3.1)."""
     progress = r.progress[peer]
     progress.applied = max(progress.applied, result.applied)
-    progress.eventual_floor = result.eventual_floor
-    progress.unplaced_life = result.unplaced_life
-    progress.watched = result.watched
     if result.success:
         if progress.on_success(result.index):
             if progress.mode is Mode.SNAPSHOT and progress.match >= r.log.offset:
                 progress.on_log_reached()
             maybe_commit(r, now)
             _maybe_tell_successor(r, now)
-            _maybe_tell_watched(r)
+            _maybe_send_commit_eagerly(r)
         if result.wants_snapshot and progress.mode is not Mode.SNAPSHOT:
             progress.mode = Mode.SNAPSHOT
             r.out_snapshot_to.append(peer)
@@ -288,18 +285,18 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
         if not has_committed_in_term(r):
             leader_history.on_serving(r, now)
         r.commit = held
-        _maybe_tell_watched(r)
+        _maybe_send_commit_eagerly(r)
         if r.commit_news_at is None:
             r.commit_news_at = now + COMMIT_NEWS_DELAY
             r.deadline = min(r.deadline, r.commit_news_at)
         release_reads(r, now)
 
 
-def _maybe_tell_watched(r: Raft) -> None:
+def _maybe_send_commit_eagerly(r: Raft) -> None:
     """Followers with watchers hear of a commit at once, unless more entries are under way: then more news is about to come."""
     if r.commit == r.log.last_index:
         for peer, progress in r.progress.items():
-            if progress.watched and progress.commit_sent < r.commit:
+            if progress.eager_commit and progress.commit_sent < r.commit:
                 r.append_wanted[peer] = None
 
 

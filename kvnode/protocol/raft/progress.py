@@ -41,12 +41,10 @@ class Progress:
     """When that round's heartbeat was *sent*: the follower followed us at some moment after it."""
     applied: Index = 0
     """What it said it has applied."""
-    eventual_floor: Index = 0
-    """Bases of its own waiting eventual writes are not below this."""
-    unplaced_life: int = 0
-    """Its own eventual writes of lives before this one have their places."""
-    watched: bool = False
-    """Somebody there waits for what is applied."""
+    eager_commit: bool = False
+    """If set, a new commit index is sent to this follower at once instead of waiting for the next append."""
+    context: object = None
+    """Data that the layer above keeps about this follower. Raft never reads it."""
 
     def probe(self, next_index: Index) -> None:
         """Back to finding the match: one append at a time from `next_index`."""

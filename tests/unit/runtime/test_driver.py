@@ -11,8 +11,9 @@ import pytest
 
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated
+from kvnode.protocol.raft.messages import Answer, Send
 from kvnode.protocol.raft.role import Role
-from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply, Send
+from kvnode.protocol.ready import DurableMark, Ready, Reply
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.event_buffer import EventBuffer

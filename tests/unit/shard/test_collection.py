@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.watermarks import EVERYTHING
-from kvnode.protocol.ready import Answer
+from kvnode.protocol.raft.messages import Answer
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
 from tests.unit.shard.test_replica import led, put
