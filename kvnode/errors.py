@@ -124,14 +124,6 @@ class LeaseEnded(KvnodeError):
     definite = True
 
 
-class Unsupported(KvnodeError):
-    """The cluster's level does not have this yet."""
-
-    code = 12
-    reason = "UNSUPPORTED"
-    definite = True
-
-
 class Compacted(KvnodeError):
     """This replica does not remember the changes that a watch would have to be told next."""
 

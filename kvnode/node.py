@@ -17,7 +17,6 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
-from kvnode import cluster_version
 from kvnode.api.admission import AdmissionController
 from kvnode.api.kv_service import KvService
 from kvnode.api.validation.peer import PeerValidator
@@ -137,9 +136,8 @@ class Node:
         self.identity = next_incarnation(
             config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1
         )
-        if self.map.level >= cluster_version.BACKUP:
-            with suppress(OutOfSpace):  # Then at a later start.
-                self.store.add_checksums()
+        with suppress(OutOfSpace):  # Then at a later start.
+            self.store.add_checksums()
         self.me = Origin(self.identity.node, self.identity.incarnation)
         self.observer.times.process = f"{self.me.node}/{self.me.incarnation}"
         self.clock = self._start_clock(recovered)
@@ -153,7 +151,6 @@ class Node:
             self.loop,
             recovered,
             self.shard_map,
-            self.map.level,
         )
         self.log.level = self.map.level
         self.replicas = self.holdings.replicas

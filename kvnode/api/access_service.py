@@ -6,7 +6,6 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
-from kvnode import cluster_version
 from kvnode.api.members_admin import ask_for_change
 from kvnode.grpc_status import answer
 from kvnode.security.principal import CALLER
@@ -52,5 +51,4 @@ class AccessService(access_pb2_grpc.AccessServicer):
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
         self._node.local.intake.check_not_split()
-        cluster_version.require(self._node.map.level, cluster_version.ACCESS, "users, roles and tokens")
         return (await ask_for_change(self._node, members_pb2.ChangeRequest(access=request))).access

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
-from kvnode import __version__, cluster_version, limits
+from kvnode import __version__, limits
 from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, BackupParticipant
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.peer.transport import PeerUnreachable
@@ -80,7 +80,6 @@ class BackupCoordinator:
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """One attempt. Raises `Unavailable` where another may succeed."""
         node = self._node
-        cluster_version.require(node.map.level, cluster_version.BACKUP, "backups")
         node.local.intake.check_serving()
         node.local.intake.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:

@@ -48,7 +48,6 @@ def apply_cluster_map(node: Node, cluster_map: ClusterMap) -> None:
         replica.holder.set_peers(peers)
         node.holdings.serve_if_due(replica)
     node.log.level = cluster_map.level
-    node.holdings.set_level(cluster_map.level)
 
 
 def reconcile_replicas(node: Node) -> None:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from kvapi.v1 import replication_pb2
-from kvnode import cluster_version, limits
+from kvnode import limits
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
@@ -62,7 +62,6 @@ class ReplicaManager:
         loop: asyncio.AbstractEventLoop,
         recovered: Recovered,
         shard_map: ShardMap,
-        cluster_level: int,
     ) -> None:
         self._me = me
         self._config = config
@@ -71,7 +70,6 @@ class ReplicaManager:
         self._rng = rng
         self._loop = loop
         self._map = shard_map
-        self._level = cluster_level
         self.replicas: dict[Shard, Replica] = {}
         self.stored: dict[Shard, Replica] = {}
         """Those whose rows are on this disk, and are flushed: also one that was given up, and still has something to do."""
@@ -82,12 +80,6 @@ class ReplicaManager:
         self._hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
         self._numbered: dict[Shard, int] = {}
         self._tasks: BackgroundTasks | None = None
-
-    def set_level(self, cluster_level: int) -> None:
-        """Apply the cluster's level to all present and future replicas."""
-        self._level = cluster_level
-        for replica in self.replicas.values():
-            replica.is_of_next_level = cluster_level > cluster_version.MAX_SUPPORTED
 
     # ---- the start --------------------------------------------------------------------------------------------------
 
@@ -122,7 +114,6 @@ class ReplicaManager:
             floor=self._floors.get(shard, (0, 0)),
         )
         replica.on_configured = self.serve_if_due
-        replica.is_of_next_level = self._level > cluster_version.MAX_SUPPORTED
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvapi.v1 import members_pb2, replication_pb2
-from kvnode import cluster_version
 from kvnode.errors import UnusableDirectory
 from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
@@ -108,9 +107,7 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
     hlc = survivor.recovered.clock_bound
     configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
-    configure.begins_history = (
-        new_map.level >= cluster_version.EXPIRY
-    )  # Tokens and lease ids of what is lost name nothing new.
+    configure.begins_history = True  # Tokens and lease ids of what is lost name nothing new.
     entries = [Entry(last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString())]
     if shard == 0:
         # This map replaces whichever one the log has come to.

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvcommon.hashing import KEY_HASH, shard_of
-from kvnode.cluster_version import MAX_SUPPORTED
 from kvnode.protocol.placement.allocator import deal
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
@@ -26,7 +25,6 @@ class ShardMap:
     epoch: int
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
-    level: int = MAX_SUPPORTED
     is_restoring: bool = False
     generation: int = 0
     """Short for `ClusterMap.history`. Every session and watch token carries it."""
@@ -44,7 +42,6 @@ class ShardMap:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
         self.epoch = cluster_map.epoch
-        self.level = cluster_map.level
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
         self.has_lost_history = cluster_map.has_lost_history

@@ -69,9 +69,6 @@ class Replica:
         self.shard = shard
         self.me = me
         self.clock = clock
-        self.is_of_next_level = (
-            False  # (The made-up one of tests: what belongs to a level is proposed only then.)
-        )
         self.machine = StateMachine(table)
         # What is flushed was committed, whatever commit index the last hard state remembers.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
@@ -117,7 +114,7 @@ class Replica:
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
-        (command.made_up if self.is_of_next_level else command.term_start).SetInParent()
+        command.term_start.SetInParent()
         return command.SerializeToString()
 
     def _configuration(self) -> Configuration:

@@ -722,7 +722,6 @@ COMMANDS: Final[dict[str, Callable[[StateMachine, Index, replication_pb2.Command
     "forget": StateMachine._on_forget,
     "sequence": StateMachine._on_sequence,
     "retire": StateMachine._on_retire,
-    "made_up": StateMachine._on_term_start,
 }
 """The handler of each operation of `replication_pb2.Command`. Any other operation violates an invariant."""
 

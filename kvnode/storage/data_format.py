@@ -10,8 +10,8 @@ release that wrote the file, for people.
 
 Invariants:
 - `settle` comes before everything else that reads or writes the directory.
-- `FORMAT` is there whole or not at all: it gets its name when it is durable. A directory without it is of `UNMARKED`, new or of
-  an earlier release, so a crash before it is there harms nothing.
+- `FORMAT` is there whole or not at all: it gets its name when it is durable. A directory without it is of `UNMARKED`,
+  so a crash before it is there harms nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvnode.storage.disk import Disk, OutOfSpace
 VERSION: Final = cluster_version.MIN_SUPPORTED
 """What a new directory begins with."""
 UNMARKED: Final = 1
-"""What a directory without `FORMAT` has: releases that did not write one knew no other format."""
+"""What a directory without `FORMAT` has."""
 FORMAT_NAME: Final = "FORMAT"
 _NEW_NAME = "FORMAT.new"
 _SIZE_BYTES_MAX = 4096

@@ -1,4 +1,4 @@
-"""From one release to the next on a running cluster, with a made-up next level: see `kvnode.cluster_version`."""
+"""From one release to the next on a running cluster, with the release of `tests.support.next_release`."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvnode.cluster_version import MAX_SUPPORTED, TEST_NEXT_LEVEL
+from kvnode.cluster_version import MAX_SUPPORTED
 from tests.integration.test_members import kvctl
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
+from tests.support.next_release import COMMAND, VARIABLE
 
 
 @contextmanager
 def next_release() -> Iterator[None]:
     """Nodes that are started within it are of the next release."""
-    os.environ[TEST_NEXT_LEVEL] = "1"
+    os.environ[VARIABLE] = "1"
     try:
         yield
     finally:
-        del os.environ[TEST_NEXT_LEVEL]
+        del os.environ[VARIABLE]
 
 
 async def _finish(cluster: Playground) -> str:
@@ -57,9 +58,9 @@ async def _restart(cluster: Playground, name: str) -> None:
 
 async def test_upgrade_rolls_forth_and_back_until_it_is_finished_and_then_never_back() -> None:
     """Node by node under load, with a step back from the middle; no write fails. Before all nodes have the next release it
-    cannot be finished. Afterwards its new kind of entry is written, and the old release refuses the data directory in the right
+    cannot be finished. Afterwards the nodes restart with the new version, and the old release refuses the data directory in the right
     words."""
-    with start_cluster(settings=STABLE_LEADERS) as cluster:
+    with start_cluster(settings=STABLE_LEADERS, command=COMMAND) as cluster:
         await _roll(cluster)
 
 
@@ -94,9 +95,7 @@ async def _roll(cluster: Playground) -> None:
             for name in ("n1", "n2"):
                 await _restart(cluster, name)
             assert f"of level {MAX_SUPPORTED + 1} now" in await _finish(cluster)
-            for (
-                name
-            ) in cluster.names:  # New leaders begin their terms with what the old release does not know.
+            for name in cluster.names:
                 await _restart(cluster, name)
         await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")
         stop.set()

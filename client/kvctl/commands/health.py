@@ -152,7 +152,7 @@ def judge(
         astray = [
             one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]
         ]
-        if warning := _certificate_warning(answer):
+        if warning := answer.certificate_warning:
             is_critical = answer.certificate_critical or answer.certificate_expires_s <= 0
             (problems if is_critical else warnings).append(f"{name}: {warning}")
         if answer.damaged_shards:
@@ -193,16 +193,6 @@ def judge(
     return Health(
         nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards), warnings
     )
-
-
-def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
-    """Return what a node says about its certificates. A node of an older release reports only the seconds that are left."""
-    from kvcommon.credential_expiry import Expiry
-
-    if answer.HasField("certificate_warning") or not answer.HasField("certificate_expires_s"):
-        return answer.certificate_warning
-    expiry = Expiry(answer.certificate_expires_s)
-    return f"its certificate {expiry.describe(now=0)}" if expiry.urgency(now=0) else ""
 
 
 def parts_of(found: Health) -> list[Part]:

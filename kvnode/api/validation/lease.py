@@ -1,4 +1,4 @@
-"""Validates what belongs to the level of expiry: times, leases and sequential keys. Below that level none reaches a log."""
+"""Validates TTLs, leases and sequential keys."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvcommon.hashing import hashed_part
 from kvcommon.lease_ids import shard_of_lease
-from kvnode import cluster_version, limits
+from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.api.validation.txn import field_path
 from kvnode.errors import InvalidRequest
@@ -16,12 +16,9 @@ from kvnode.shard.sequences import sequential_key
 
 
 def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
-    """For a put that `convert` has checked. Raises `InvalidRequest`, `Unsupported`."""
-    # `keep_ttl` alone needs no level. Below `level.EXPIRY` no key has an expiry time or a lease, so a replica that ignores the
-    # field applies the entry in the same way.
+    """For a put that `convert` has checked. Raises `InvalidRequest`."""
     if not (request.ttl_ms or request.lease or request.sequential):
         return
-    _check_level(shard_map)
     check_ttl(request.ttl_ms)
     for name in ("lease", "sequential"):
         if getattr(request, name) and request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
@@ -42,7 +39,6 @@ def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
 def check_increment(request: kv_pb2.IncrementRequest, shard_map: ShardMap) -> None:
     """As `check_put`."""
     if request.ttl_ms:
-        _check_level(shard_map)
         check_ttl(request.ttl_ms)
 
 
@@ -57,7 +53,6 @@ def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart,
 
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
     """As `check_put`; afterwards `key` and `ttl_ms` are set."""
-    _check_level(shard_map)
     kv.decode_text_fields(request, "key", "key_text")
     if not request.key:
         raise InvalidRequest("key", "empty; a lease belongs to one shard: name a key that it is for")
@@ -70,7 +65,6 @@ def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
 
 def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None:
     """As `check_put`, for ids."""
-    _check_level(shard_map)
     if not 0 < len(leases) <= limits.RENEW_LEASES_MAX:
         raise InvalidRequest(field, f"{len(leases)}; a call takes 1 to {limits.RENEW_LEASES_MAX}")
     for lease in leases:
@@ -82,7 +76,3 @@ def check_ttl(ttl_ms: int) -> None:
     """Raises `InvalidRequest` for what is no key's time; 0 is none."""
     if ttl_ms and not limits.KEY_TTL_MS_MIN <= ttl_ms <= limits.KEY_TTL_MS_MAX:
         raise InvalidRequest("ttl_ms", f"{ttl_ms}; a key has from {limits.KEY_TTL_MS_MIN} ms to 100 years")
-
-
-def _check_level(shard_map: ShardMap) -> None:
-    cluster_version.require(shard_map.level, cluster_version.EXPIRY, "expiry, leases and locks")

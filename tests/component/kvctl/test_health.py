@@ -191,14 +191,12 @@ def test_node_that_alone_denies_access_is_shown_as_such(
         ({"certificate_warning": ""}, [], []),
         ({"certificate_warning": "due"}, [], ["n2: due"]),
         ({"certificate_warning": "due", "certificate_critical": True}, ["n2: due"], []),
-        ({}, [], ["n2: its certificate ends in 5 hours"]),
-        ({"certificate_expires_s": -7200}, ["n2: its certificate expired 2 hours ago"], []),
     ],
 )
 def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     fields: dict[str, Any], problems: list[str], warnings: list[str]
 ) -> None:
-    """The last two answers are those of an older release, which reports no lifetime and must still be upgradable."""
+    """A certificate that is merely due for renewal causes only a warning."""
     answers = statuses()
     answer = answers["n2"]
     assert not isinstance(answer, CliError)

@@ -120,7 +120,7 @@ def test_message_of_a_level_that_both_speak_is_taken(monkeypatch: pytest.MonkeyP
     message = sealed(protocol_version=cluster_version.MAX_SUPPORTED + 1)
     with pytest.raises(WrongCluster, match="speaks level"):
         envelopes().check(message)
-    monkeypatch.setenv(cluster_version.TEST_NEXT_LEVEL, "1")
+    monkeypatch.setattr(cluster_version, "newest", lambda: cluster_version.MAX_SUPPORTED + 1)
     envelopes().check(message)
 
 

@@ -42,9 +42,7 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
     for field in Command.DESCRIPTOR.oneofs_by_name["operation"].fields:
         growths[field.name] = growth_of(Command(**{field.name: {}}), lambda key: False)  # type: ignore[arg-type]
     assert {name for name, growth in growths.items() if growth is Growth.ADDS} == {"put", "grant"}
-    essential = (
-        "term_start sequence collect decide resolve forget configure cluster retire revoke expire made_up"
-    )
+    essential = "term_start sequence collect decide resolve forget configure cluster retire revoke expire"
     assert {name for name, growth in growths.items() if growth is Growth.ESSENTIAL} == set(essential.split())
 
 

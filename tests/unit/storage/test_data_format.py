@@ -94,7 +94,7 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
     [
         (
             b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
-            f"data has data format 9, of a newer release; this one, {__version__}, reads format 1 to 2. Nothing was changed. "
+            f"data has data format 9, of a newer release; this one, {__version__}, reads format 1. Nothing was changed. "
             "Install kvnode 3.4.0. (Do not start a copy from before that",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),

@@ -10,10 +10,6 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncTransaction, Increment, Put, errors
-from kvnode import cluster_version
-from kvnode.api.validation import lease as validation_lease
-from kvnode.errors import Unsupported
-from kvnode.routing.shard_map import ShardMap
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 Write = Callable[..., Awaitable[Any]]
@@ -218,11 +214,3 @@ async def test_keep_ttl_that_is_no_bool_is_refused(cluster: SimulatedCluster, kv
     for write in writes_of(kv).values():
         with pytest.raises(errors.InvalidArgument, match="keep_ttl: 60 is neither True nor False"):
             await write("k", keep_ttl=60)
-
-
-def test_keep_ttl_alone_needs_no_cluster_level() -> None:
-    """`compare_and_set` sends it by default, and must work during a rolling upgrade."""
-    shard_map = ShardMap(1, {"n1": "h:1"}, (("n1",),), level=cluster_version.EXPIRY - 1)
-    validation_lease.check_put(kv_pb2.PutRequest(key=b"k", keep_ttl=True), shard_map)
-    with pytest.raises(Unsupported):
-        validation_lease.check_put(kv_pb2.PutRequest(key=b"k", keep_ttl=True, ttl_ms=100), shard_map)

@@ -136,29 +136,6 @@ async def test_sequential_keys_sort_the_newest_first(cluster: SimulatedCluster, 
     assert [item.key async for item in kv.range(reverse=True)] == keys
 
 
-@on_simulated_cluster(nodes=1)
-async def test_cluster_of_the_level_before_proposes_nothing_that_expires(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """Its nodes may go back to a release that would not understand it."""
-    node = cluster.node("n1")
-    node.shard_map.level = 1
-    applied = node.replicas[0].applied
-    for attempt in (
-        kv.put("k", "v", ttl=1),
-        kv.put("k", "v", ttl=1, consistency="eventual"),
-        kv.put("{k}", "v", sequential=True),
-        kv.increment("k", ttl=1),
-        kv.txn().else_(Put("k", "v", ttl=1)).run(),
-        kv.lease().id_for("k"),
-        kv.revoke(1024),
-    ):
-        with pytest.raises(errors.Unsupported, match="finish-upgrade"):
-            await attempt
-    await asyncio.sleep(2)
-    assert node.replicas[0].applied == applied
-
-
 @pytest.mark.parametrize(
     ("options", "field"),
     [
