@@ -347,21 +347,9 @@ class FailureDetector:
         known = self._peers.get(peer)
         return NODE_STATE_INACTIVE if known is None else known.state
 
-    def phi(self, peer: NodeName, now: Seconds) -> float:
-        """How suspicious its present silence is; 0 of this node and of a peer that was never heard."""
-        return 0.0 if peer == self._me else self._phi_of(self._peers[peer], now)
-
     def last_heard(self, peer: NodeName) -> Seconds | None:
         """When it was last heard, monotonic seconds; None: never."""
         return self._peers[peer].heard_at
-
-    def incarnation(self, peer: NodeName) -> int:
-        """The latest incarnation heard; 0: none."""
-        return self._peers[peer].incarnation
-
-    def phase(self, peer: NodeName) -> Phase:
-        """What this node thinks of it."""
-        return self._peers[peer].phase
 
     def suspected(self, peer: NodeName) -> bool:
         """Suspected or FAILED, or its disk or event loop hangs. Not while another node vouches for it."""
@@ -386,10 +374,6 @@ class FailureDetector:
         if known is None or known.health.why or self._cannot_call(peer):
             return False
         return known.state == NODE_STATE_ACTIVE and known.phase is Phase.TRUSTED
-
-    def why(self, peer: NodeName) -> str:
-        """Why it is suspected, vouched for, failed or unhealthy; empty if nothing is wrong."""
-        return self._peers[peer].why
 
     def snapshot(self, now: Seconds) -> tuple[MemberView, ...]:
         """All peers by name, without this node."""

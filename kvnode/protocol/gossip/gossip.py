@@ -20,7 +20,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvapi.v1.gossip_pb2 import ExchangeRequest, ExchangeResponse, MemberRecord
 from kvapi.v1.message_pb2 import NodeState
@@ -36,14 +36,6 @@ JITTER: Final = 0.1
 """Rounds are spread by this part of the interval, so that nodes started together do not talk in step."""
 IN_FLIGHT_STEP_MIN: Final = 8
 """Smaller changes of load are not news; nor are those below half of what was last said."""
-
-
-class Coverage(NamedTuple):
-    """How far this node's latest word has come, by what others showed to know."""
-
-    informed: int
-    """Peers known to have our latest record."""
-    peers: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,10 +71,6 @@ class Gossip:
         self._pushes_left: dict[NodeName, int] = {}
         self._replies_due: dict[NodeName, list[NodeName]] = {}
         """Peer -> names whose records it asked for."""
-        self._shown: dict[NodeName, Age] = {}
-        """Peer -> the newest of our own records that it showed to know."""
-        self._sent: dict[NodeName, Age] = {}
-        """Peer -> our own age in the oldest exchange without an answer; its answer proves no more than that."""
         self._round_at: Seconds | None = None
         self._mark_news(self._me)
 
@@ -90,7 +78,7 @@ class Gossip:
         """The cluster's members have changed: who is none any more is forgotten."""
         self._names = sorted(name for name in dict.fromkeys(peers) if name != self._me)
         stay = [self._me, *self._names]
-        for known in (self._records, self._pushes_left, self._replies_due, self._shown, self._sent):
+        for known in (self._records, self._pushes_left, self._replies_due):
             for name in [name for name in known if name not in stay]:
                 del known[name]
         for wanted in self._replies_due.values():
@@ -168,7 +156,6 @@ class Gossip:
             self._pushes_left[name] -= 1
             if self._pushes_left[name] <= 0:
                 del self._pushes_left[name]
-        self._sent.setdefault(peer, age(self._records[self._me]))
         return ExchangeRequest(
             digests=[digest(record) for _, record in sorted(self._records.items())],
             records=[self._records[name] for name in names],
@@ -182,7 +169,6 @@ class Gossip:
         told = {record.name for record in request.records}  # Only asked for membership, never iterated.
         theirs = {entry.name: age(entry) for entry in request.digests}
         self._refute(theirs.get(self._me))
-        self._show(request.message.from_node, theirs.get(self._me))
         wanted = [
             name
             for name, their_age in sorted(theirs.items())
@@ -199,15 +185,10 @@ class Gossip:
         """Takes in what the peer knows better; what it asked for goes out with the next `step`: call it."""
         if peer not in self._names:
             return
-        sent = self._sent.pop(
-            peer, None
-        )  # None: a second answer to the same exchange; it proves nothing new.
         self._take_in(response.records)
         wanted = [name for name in dict.fromkeys(response.wanted) if name in self._records]
         if wanted:
             self._replies_due[peer] = wanted
-        if self._me not in wanted:
-            self._show(peer, sent)
 
     def _take_in(self, records: Iterable[MemberRecord]) -> None:
         for record in records:
@@ -247,20 +228,7 @@ class Gossip:
     def _mark_news(self, name: NodeName) -> None:
         self._pushes_left[name] = PUSH_FACTOR * math.ceil(math.log2(len(self._names) + 2))
 
-    def _show(self, peer: NodeName, shown: Age | None) -> None:
-        if peer in self._names and shown is not None:
-            self._shown[peer] = max(shown, self._shown.get(peer, shown))
-
     # Queries.
-
-    def members(self) -> tuple[MemberRecord, ...]:
-        """Everything known, this node included, by name: copies."""
-        copies = []
-        for _, record in sorted(self._records.items()):
-            copy = MemberRecord()
-            copy.CopyFrom(record)
-            copies.append(copy)
-        return tuple(copies)
 
     def member(self, name: NodeName) -> MemberRecord | None:
         """What is known of one member: a copy; None: nothing."""
@@ -269,14 +237,3 @@ class Gossip:
         copy = MemberRecord()
         copy.CopyFrom(self._records[name])
         return copy
-
-    def coverage(self) -> Coverage:
-        """How many peers showed to know this node's latest word. A dead peer never does."""
-        own = age(self._records[self._me])
-        return Coverage(sum(self._shown.get(peer, (0, -1)) >= own for peer in self._names), len(self._names))
-
-    @property
-    def converged(self) -> bool:
-        """Whether every peer showed to know this node's latest word."""
-        informed, peers = self.coverage()
-        return informed == peers

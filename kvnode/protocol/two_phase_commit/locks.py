@@ -54,10 +54,6 @@ class LockTable:
         """Whether anything is locked."""
         return bool(self._held)
 
-    def __contains__(self, txn: Txn) -> bool:
-        """Whether the transaction holds locks."""
-        return txn in self._held
-
     @property
     def count(self) -> int:
         """How many locks are held: of keys, and of intervals."""

@@ -230,7 +230,7 @@ def test_link_cut_in_both_directions_between_two_of_three_fails_nobody() -> None
     world.cut = {("n1", "n2"): True, ("n2", "n1"): True}
     world.run(20.0)
     assert world.failed() == []
-    assert "n3 reached it" in world.nodes["n1"].detector.why("n2")
+    assert "n3 reached it" in world.nodes["n1"].detector.snapshot(world.now)[0].why
     assert not world.nodes["n1"].detector.routable("n2")
     world.cut = {}
     world.run(2.0)

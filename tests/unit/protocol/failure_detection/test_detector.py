@@ -15,7 +15,6 @@ from kvnode.protocol.failure_detection import (
     Actions,
     FailureDetectionSettings,
     FailureDetector,
-    Phase,
     Progress,
     SuspicionChange,
     Transition,
@@ -99,7 +98,7 @@ def test_silence_below_the_floor_is_not_suspected_and_soon_after_it_is() -> None
     assert not n1.detector.suspected("n2"), "silent for 400 ms"
     n1.run(0.200, "n3")
     assert n1.detector.suspected("n2"), "silent for 600 ms"
-    assert n1.detector.phi("n2", n1.now) > 5.0
+    assert n1.detector.snapshot(n1.now)[0].phi > 5.0
     assert [change.node for change in n1.suspicions] == ["n2"]
 
 
@@ -108,7 +107,7 @@ def test_silence_that_is_shorter_than_a_higher_floor_is_borne() -> None:
     n1 = Observer("n2", "n3", timeout_ms_min=2000)
     n1.run(10.0, "n2", "n3")
     n1.run(1.8, "n3")
-    assert n1.detector.phi("n2", n1.now) > 50.0
+    assert n1.detector.snapshot(n1.now)[0].phi > 50.0
     assert not n1.detector.suspected("n2")
 
 
@@ -150,10 +149,11 @@ def test_suspect_that_a_helper_reached_is_vouched_for_and_asked_about_again() ->
     n1.detector.on_probe_result("n3", "n2", True, n1.now)
     n1.detector.on_probe_result("n4", "n2", False, n1.now)
     n1.step()
-    assert n1.detector.phase("n2") is Phase.VOUCHED
     assert not n1.detector.suspected("n2")
     assert not n1.detector.routable("n2")
-    assert "n3 reached it" in n1.detector.why("n2")
+    assert not n1.detector.suspected("n2")
+    assert not n1.detector.routable("n2")
+    assert "n3 reached it" in n1.detector.snapshot(n1.now)[0].why
     asked = len(n1.probes)
     n1.run(1.4, "n3", "n4")
     assert len(n1.probes) == asked
@@ -234,7 +234,7 @@ def test_silence_of_an_erratic_peer_fails_at_the_ceiling() -> None:
     n1.run(2.5, "n3")
     assert not n1.detector.suspected("n2")
     n1.run(0.51, "n3")
-    assert n1.detector.phi("n2", n1.now) < 8.0
+    assert n1.detector.snapshot(n1.now)[0].phi < 8.0
     assert n1.detector.state("n2") == NODE_STATE_FAILED
 
 
@@ -272,7 +272,7 @@ def test_heartbeat_of_a_stale_incarnation_is_ignored() -> None:
     n1.hear("n2", incarnation=1)
     n1.step()
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert n1.detector.incarnation("n2") == 2
+    assert n1.detector.snapshot(n1.now)[0].incarnation == 2
     n1.hear("n2", incarnation=3, state=NODE_STATE_RECOVERING)
     n1.step()
     assert n1.detector.state("n2") == NODE_STATE_RECOVERING
@@ -342,7 +342,8 @@ def test_own_stall_while_helpers_are_asked_prolongs_the_wait() -> None:
     n1.step()
     n1.detector.on_probe_result("n4", "n2", True, n1.now)
     n1.step()
-    assert n1.detector.phase("n2") is Phase.VOUCHED
+    assert not n1.detector.suspected("n2")
+    assert not n1.detector.routable("n2")
 
 
 def test_peer_never_heard_is_inactive_until_the_ceiling_then_failed() -> None:

@@ -7,7 +7,7 @@ from random import Random
 from kvapi.v1.gossip_pb2 import ExchangeRequest, ExchangeResponse, MemberDigest, MemberRecord
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.limits import NODES_MAX
-from kvnode.protocol.gossip import Coverage, Gossip, GossipSettings
+from kvnode.protocol.gossip import Gossip, GossipSettings
 
 NAMES = ("n1", "n2", "n3")
 
@@ -51,14 +51,12 @@ def idle(gossip: Gossip, now: float) -> float:
 
 
 def test_first_exchange_tells_both_about_each_other() -> None:
-    """Push and pull: after one exchange both know both, and the sender knows that it is known."""
+    """Push and pull: after one exchange both know both."""
     n1 = node("n1")
     n2 = node("n2")
     exchange(n1, "n1", n2, "n2", now=0.0)
     assert known(n1, "n2") == known(n2, "n2")
     assert known(n2, "n1") == known(n1, "n1")
-    assert n1.coverage() == Coverage(informed=1, peers=2)
-    assert not n1.converged
 
 
 def test_round_goes_to_every_peer_before_any_is_chosen_again() -> None:
@@ -101,7 +99,6 @@ def test_digests_alone_repair_what_pushes_missed() -> None:
     exchange(n1, "n1", n2, "n2", now)
     assert known(n1, "n2").leads == 4
     assert known(n2, "n1") == known(n1, "n1")
-    assert n1.converged
 
 
 def test_update_self_with_a_change_grows_the_version_and_without_one_does_not() -> None:
@@ -186,42 +183,19 @@ def test_record_that_is_older_or_repeated_changes_nothing() -> None:
     assert all(not request.records for _, request in n1.step(now).exchange)
 
 
-def test_coverage_with_a_repeated_answer_counts_only_what_it_proves() -> None:
-    """An answer to an earlier exchange, come late or twice, does not prove that the latest word was heard."""
-    n1 = node("n1", ("n1", "n2"))
-    n2 = node("n2", ("n1", "n2"))
-    ((_, request),) = n1.step(0.0).exchange
-    response = deliver("n1", request, n2)
-    n1.on_exchange_response("n2", response, 0.0)
-    n1.on_exchange_response("n2", response, 0.0)
-    assert n1.converged
-    n1.update_self(leads=1)
-    assert n1.coverage() == Coverage(0, 1)
-    n1.on_exchange_response("n2", response, 0.0)
-    assert n1.coverage() == Coverage(0, 1)
-    n1.step(2.0)  # This exchange is lost.
-    n1.update_self(leads=2)
-    n1.step(4.0)
-    n1.on_exchange_response("n2", ExchangeResponse(), 4.0)  # Whose answer this is cannot be known.
-    assert n1.coverage() == Coverage(0, 1)
-
-
-def test_coverage_with_a_peer_that_asks_for_our_record_waits_for_its_delivery() -> None:
+def test_record_that_a_peer_asks_for_is_sent_at_once() -> None:
     """A peer that was shown only a digest does not know the record yet."""
     n1 = node("n1", ("n1", "n2"))
     n2 = node("n2", ("n1", "n2"))
     now = idle(n1, 0.0) + 10.0
-    n1.on_exchange_response(
-        "n2", ExchangeResponse(), now
-    )  # Of one of the lost exchanges: it proves the first word.
+    n1.on_exchange_response("n2", ExchangeResponse(), now)
     n1.update_self(leads=1)
     now = idle(n1, now) + 10.0
     n1.on_exchange_response("n2", ExchangeResponse(wanted=["n1"]), now)
     ((_, request),) = n1.step(now).exchange
     assert [record.leads for record in request.records] == [1]
-    assert n1.coverage() == Coverage(0, 1)
     n1.on_exchange_response("n2", deliver("n1", request, n2), now)
-    assert n1.converged
+    assert known(n2, "n1").leads == 1
 
 
 def test_members_beyond_the_limit_are_not_taken_in() -> None:
@@ -230,7 +204,7 @@ def test_members_beyond_the_limit_are_not_taken_in() -> None:
     flood = [MemberRecord(name=f"x{n}", incarnation=1, version=2) for n in range(3 * NODES_MAX)]
     nonsense = MemberRecord(name="n2", incarnation=1, version=2**63)
     deliver("n2", ExchangeRequest(records=[*flood, nonsense, MemberRecord(incarnation=1)]), n1)
-    assert len(n1.members()) <= NODES_MAX
+    assert all(n1.member(record.name) is None for record in flood)
     assert n1.member("n2") is None
     deliver("n2", ExchangeRequest(records=[MemberRecord(name="n3", incarnation=1, version=2)]), n1)
     assert n1.member("n3") is not None, "configured members always find room"
@@ -243,7 +217,6 @@ def test_members_are_copies() -> None:
     n1.on_exchange(request, 0.0)
     request.records[0].leads = 76
     assert known(n1, "n2").leads == 5
-    n1.members()[0].leads = 77
     known(n1, "n1").leads = 78
     assert known(n1, "n1").leads == 0
 
@@ -253,7 +226,6 @@ def test_gossip_without_peers_has_no_deadline() -> None:
     n1 = node("n1", ("n1",))
     actions = n1.step(0.0)
     assert (actions.exchange, actions.deadline) == ((), None)
-    assert n1.converged
 
 
 def test_a_record_that_a_peer_asked_for_is_not_sent_after_its_member_is_removed() -> None:
