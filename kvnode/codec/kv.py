@@ -1,7 +1,10 @@
-"""Plain puts and gets, as requests and in the log: a key, a value, who asks, and nothing else. Most are such ones.
+"""Fast codecs for simple puts and gets, as requests and as log entries.
 
-Invariant: what is read here is what the protobuf library reads from the same bytes, and that finds no other field in them.
-For anything else the answer is None: ask the library.
+A simple request has only a key, a value, a consistency, a session token and a request id. Most requests are
+simple.
+
+Invariant: when a decoder returns a result, the protobuf library reads the same values from the same bytes and
+finds no other field. For any other input the decoder returns None, and the caller uses the library.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
 
 
 class RequestId:
-    """As `kv_pb2.RequestId`."""
+    """A decoded `kv_pb2.RequestId` that also keeps its encoded form."""
 
     def __init__(self, encoded: bytes) -> None:
         self.encoded = encoded
@@ -32,7 +35,7 @@ class RequestId:
 
 
 class SimpleRequest:
-    """A `PutRequest`, or a `GetRequest`, whose value is empty."""
+    """A decoded simple `PutRequest` or `GetRequest`. The value of a get is empty."""
 
     def __init__(
         self, key: bytes, value: bytes, consistency: int, session: bytes, request: RequestId | None = None
@@ -45,7 +48,7 @@ class SimpleRequest:
 
 
 class PutCommand:
-    """A `PutCommand` with a `put`."""
+    """A decoded `Command` that holds a simple put."""
 
     def __init__(self, hlc: Hlc, key: bytes, value: bytes, request: RequestId | None, age_ms: int) -> None:
         self.hlc = hlc
@@ -56,39 +59,39 @@ class PutCommand:
 
 
 def decode_put(message: bytes) -> SimpleRequest | None:
-    """A strong or an eventual one."""
+    """Decode a strong or eventual `PutRequest`. Return None if it is not simple."""
     reader = protobuf.Reader(message)
-    read = SimpleRequest(
+    decoded = SimpleRequest(
         reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10))
     )
     return (
-        read
-        if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request)
+        decoded
+        if reader.is_done and decoded.consistency in (STRONG, EVENTUAL) and _is_simple(decoded.request)
         else None
     )
 
 
 def decode_get(message: bytes) -> SimpleRequest | None:
-    """A strong or an eventual one."""
+    """Decode a strong or eventual `GetRequest`. Return None if it is not simple."""
     reader = protobuf.Reader(message)
-    read = SimpleRequest(reader.blob(1), b"", reader.number(2), reader.blob(5))
-    return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) else None
+    decoded = SimpleRequest(reader.blob(1), b"", reader.number(2), reader.blob(5))
+    return decoded if reader.is_done and decoded.consistency in (STRONG, EVENTUAL) else None
 
 
 def decode_command(data: bytes) -> PutCommand | None:
-    """Of an entry."""
+    """Decode a log entry's data. Return None if it is not a simple put."""
     reader = protobuf.Reader(data)
     hlc = reader.fixed(1)
     operation = reader.nested(3)
     if operation is None:
         return None
     inner = protobuf.Reader(operation)
-    read = PutCommand(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
-    return read if reader.is_done and inner.is_done and _is_plain(read.request) else None
+    decoded = PutCommand(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
+    return decoded if reader.is_done and inner.is_done and _is_simple(decoded.request) else None
 
 
 def encode_command(request: SimpleRequest, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
-    """The entry of a strong put."""
+    """Encode the log entry for a simple strong put."""
     out = BytesWriter()
     operation = BytesWriter()
     protobuf.write_bytes(operation, 1, request.key)
@@ -107,5 +110,5 @@ def _request_id(encoded: bytes | None) -> RequestId | None:
     return None if encoded is None else RequestId(encoded)
 
 
-def _is_plain(request: RequestId | None) -> bool:
+def _is_simple(request: RequestId | None) -> bool:
     return request is None or request.is_plain

@@ -1,7 +1,8 @@
-"""Protocol Buffers' encoding (https://protobuf.dev/programming-guides/encoding/), for the few messages of every request.
+"""Minimal protobuf encoding and decoding for the messages on the hot path.
 
-Compiled, a field is some machine instructions here, and a call through the interpreter in the library (ADR 20). All other
-messages are the library's, and so are these when anything about them is unusual.
+When compiled, this code handles a field in a few machine instructions, whereas the protobuf library needs a
+call through the interpreter (ADR 20). The library handles all other messages, and any unusual encoding of
+these. The format is described at https://protobuf.dev/programming-guides/encoding/.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from librt.strings import BytesWriter, read_i64_le, write_i64_le
 FIXED: Final = 1
 SIZED: Final = 2
 _SMALL: Final = 1 << 61
-"""Numbers below it fit a machine word, sign and all."""
+"""Smaller integers fit into a signed machine word."""
 
 
 def varint(out: BytesWriter, value: int) -> None:
-    """A number that is not negative, seven bits a byte."""
+    """Write a non-negative integer as a varint, without a tag."""
     while value > 127:
         out.append(value & 127 | 128)
         value >>= 7
@@ -25,46 +26,49 @@ def varint(out: BytesWriter, value: int) -> None:
 
 
 def write_varint(out: BytesWriter, field: int, value: int, *, optional: bool = False) -> None:
-    """An unsigned number, an enum or a bool. A zero is left out, unless the field is `optional`."""
+    """Write an unsigned integer, enum or bool field. Zero is omitted unless the field is `optional`."""
     if value or optional:
         varint(out, field << 3)
         varint(out, value)
 
 
 def fixed(out: BytesWriter, field: int, value: int) -> None:
-    """A fixed64; a zero is left out."""
+    """Write a fixed64 field. Zero is omitted."""
     if value:
         varint(out, field << 3 | FIXED)
         write_i64_le(out, signed(value))
 
 
 def write_bytes(out: BytesWriter, field: int, value: bytes) -> None:
-    """Bytes or an encoded string; empty ones are left out."""
+    """Write a bytes field or an encoded string field. An empty value is omitted."""
     if len(value):
         write_message(out, field, value)
 
 
 def write_message(out: BytesWriter, field: int, message: bytes) -> None:
-    """An encoded message."""
+    """Write a field that holds an encoded message, even if it is empty."""
     varint(out, field << 3 | SIZED)
     varint(out, len(message))
     out.write(message)
 
 
 def signed(value: int) -> int:
-    """The same 64 bits with a sign, which is what mypyc writes quickly."""
+    """Reinterpret an unsigned 64-bit integer as signed, which mypyc can write quickly."""
     return value if value < _SMALL or value >> 63 != 1 else value - (1 << 64)
 
 
 def unsigned(value: int) -> int:
-    """The reverse."""
+    """Reinterpret a signed 64-bit integer as unsigned."""
     return value if value >= 0 else value + (1 << 64)
 
 
 class Reader:
-    """Ask it for fields in the order of their numbers; one that is not next has its default. It never raises, and what it
-    answered counts only if it `is_done` afterwards: not with other fields, another order, or numbers that are longer than they
-    need be."""
+    """Reads the fields of a message in ascending order of field number.
+
+    A field that is not next in the input yields its default value. The reader never raises. Its results are
+    valid only if `is_done` is true afterwards, which is not the case with unknown fields, another field order
+    or overlong varints.
+    """
 
     __slots__ = ("_at", "_data")
 
@@ -74,34 +78,34 @@ class Reader:
 
     @property
     def is_done(self) -> bool:
-        """Whether exactly all was read."""
+        """True if exactly the whole input has been read."""
         return self._at == len(self._data)
 
     def number(self, field: int) -> int:
-        """Of less than 64 bits."""
-        return self._varint() if self._takes(field << 3) else 0
+        """Read a varint field of at most 63 bits."""
+        return self._varint() if self._consume_tag(field << 3) else 0
 
     def fixed(self, field: int) -> int:
-        """A fixed64."""
-        if not self._takes(field << 3 | FIXED):
+        """Read a fixed64 field."""
+        if not self._consume_tag(field << 3 | FIXED):
             return 0
         self._at += 8
         return unsigned(read_i64_le(self._data, self._at - 8)) if self._at <= len(self._data) else 0
 
     def blob(self, field: int) -> bytes:
-        """Bytes."""
+        """Read a bytes or string field."""
         found = self.nested(field)
         return b"" if found is None else found
 
     def nested(self, field: int) -> bytes | None:
-        """An encoded message; None: there is none."""
-        if not self._takes(field << 3 | SIZED):
+        """Read a message field without decoding it. Return None if it is absent."""
+        if not self._consume_tag(field << 3 | SIZED):
             return None
         size = self._varint()
         self._at += size
         return self._data[self._at - size : self._at]
 
-    def _takes(self, tag: int) -> bool:
+    def _consume_tag(self, tag: int) -> bool:
         data = self._data
         at = self._at
         if tag < 128:

@@ -1,4 +1,4 @@
-"""What a replica answers to puts and gets, and what every answer says about itself; encoded, as in kv.proto."""
+"""Encodes the responses to puts and gets, and the `Served` metadata of every response (kv.proto)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
 
 
 class Responses:
-    """Of one node. `token` is always that of the request's session."""
+    """Encodes a node's responses. The `token` argument of each method is the request's session token."""
 
     def __init__(
         self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]
@@ -52,7 +52,11 @@ class Responses:
         writes: dict[Origin, int] | None = None,
         hlc: Hlc = 0,
     ) -> bytes:
-        """A `Served`. `revision`: what the operation saw, or the applied index; `writes` and `hlc`: see `session.advance`."""
+        """Encode a `Served` message.
+
+        `revision` is the revision that the operation saw, by default the applied index. `writes` and `hlc`
+        are passed to `session.advance`.
+        """
         out = BytesWriter()
         applied = replica.applied
         protobuf.write_bytes(out, 1, self._me)
@@ -73,7 +77,7 @@ class Responses:
     def written(
         self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b""
     ) -> bytes:
-        """Encode the `PutResponse` to a strong put. `sequence_prefix` is the request's key if the put was sequential."""
+        """Encode the `PutResponse` to a strong put. `sequence_prefix` is the key of a sequential put."""
         out = BytesWriter()
         revision = result.revision
         protobuf.write_varint(out, 1, revision)
@@ -83,7 +87,7 @@ class Responses:
         return out.getvalue()
 
     def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
-        """The `PutResponse` to an eventual put."""
+        """Encode the `PutResponse` to an eventual put."""
         out = BytesWriter()
         sequence = write.sequence
         protobuf.write_bytes(
@@ -95,10 +99,13 @@ class Responses:
         )
         return out.getvalue()
 
-    def shown(self, replica: Replica, token: bytes, key: bytes, level: int) -> bytes:
-        """The `GetResponse` to a get that the replica may serve."""
+    def shown(self, replica: Replica, token: bytes, key: bytes, consistency: int) -> bytes:
+        """Read a key and encode the `GetResponse`.
+
+        The caller has checked that the replica may serve the read.
+        """
         out = BytesWriter()
-        seen = read_key(replica, key, tentative=level in (EVENTUAL, SESSION))
+        seen = read_key(replica, key, tentative=consistency in (EVENTUAL, SESSION))
         if seen is not None and (value := seen.version.value) is not None:
             version = seen.version
             protobuf.write_varint(out, 1, 1)
@@ -111,16 +118,18 @@ class Responses:
             if seen.ttl_ms is not None:
                 protobuf.write_varint(out, 10, seen.ttl_ms, optional=True)
             protobuf.write_varint(out, 11, version.lease)
-        # (A tentative deletion is something that the session has seen, too.)
+        # The session token must also cover a tentative delete that the client has seen.
         writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
         protobuf.write_message(
-            out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0)
+            out,
+            15,
+            self.served(replica, consistency, token, writes=writes, hlc=seen.version.hlc if seen else 0),
         )
         return out.getvalue()
 
 
 def write_result(applied: object) -> WriteResult:
-    """Of a strong write. Raises `InvalidRequest` if its id is that of a transaction."""
+    """Return a strong write's result. Raise `InvalidRequest` if its request id was used for a transaction."""
     if not isinstance(applied, WriteResult):
         raise InvalidRequest("request", "this id belongs to another request, which was a transaction")
     return applied

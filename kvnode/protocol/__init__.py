@@ -1,1 +1,1 @@
-"""The protocols: pure state machines that decide. They get time, messages and randomness, and do no I/O."""
+"""The distributed protocols as pure state machines, which get time and randomness as inputs."""

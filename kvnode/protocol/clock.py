@@ -1,18 +1,21 @@
-"""The hybrid logical clock: stamps that order versions, and stay near wall time.
+"""A hybrid logical clock, whose timestamps order versions and stay close to wall time.
 
-Owns the node's last stamp and the durable upper bound of its stamps. Never reads a clock: the driver passes wall time in.
+The clock keeps the node's last timestamp and a durable upper bound on its timestamps. The caller passes in
+the wall time.
 
-A stamp is 64 bits: Unix milliseconds << 16 | counter. The physical part is the largest wall time seen here or received;
-the counter orders events within it, and a counter that is full spills into the milliseconds (Kulkarni et al., "Logical
-Physical Clocks", OPODIS 2014). Their bound on the distance from wall time is kept here by refusing stamps far ahead.
+A timestamp has 64 bits: Unix milliseconds << 16 | counter. The physical part is the highest wall time seen
+locally or received. The counter orders events within it and overflows into the milliseconds (Kulkarni et al.,
+"Logical Physical Clocks", OPODIS 2014). Rejecting remote timestamps that are far ahead preserves the paper's
+bound on the distance from wall time.
 
 Invariants:
-- Stamps of a node strictly increase, whatever its wall clock does, and also over restarts. After a clean stop they go on where
-  they ended; after a crash from the bound, some seconds ahead.
-- Every stamp given out is below the durable bound. So a node that restarts at the bound is above all that it ever gave
-  out, although it did not write each stamp to disk.
-- A remote stamp more than `max_skew_ms` ahead of wall time never advances the clock: one broken clock must not drag the
-  whole cluster into the future, where every later write would have to follow it.
+
+- A node's timestamps strictly increase, whatever its wall clock does, and across restarts. After a clean stop
+  they continue where they ended. After a crash they continue from the bound, a few seconds ahead.
+- Every issued timestamp is below the durable bound. A node that restarts at the bound is therefore above all
+  its earlier timestamps, without having persisted each one.
+- A remote timestamp more than `max_skew_ms` ahead of wall time never advances the clock. Otherwise one broken
+  clock would drag the whole cluster, and every later write, into the future.
 """
 
 from __future__ import annotations
@@ -24,76 +27,90 @@ from kvnode.types import Hlc
 
 COUNTER_BITS: Final = 16
 BOUND_AHEAD_MS: Final = 4_000
-"""A new bound is so far ahead. Larger: fewer writes to disk; but a restart puts stamps so far ahead of wall
-time at worst, and until the wall has caught up this node's eventual writes beat everybody's."""
+"""The distance by which a new bound is set ahead.
+
+A larger value needs fewer disk writes. But a crash can put the clock this far ahead of wall time, and until
+wall time catches up this node's eventual writes win against those of all other nodes.
+"""
 BOUND_LEFT_MS_MIN: Final = 2_000
-"""With less left than this a new bound is wanted: the disk has so long to write it before stamps lag behind wall time."""
+"""A new bound is requested when less than this remains, which gives the disk time to write it."""
 BOUND_RESERVE_MS: Final = 1_000
-"""The physical part stops so far below the bound: 65 million stamps are left to count up while a disk is slow."""
+"""The physical part stops this far below the bound, which leaves 65 million timestamps for a slow disk."""
 BOUND_COUNTING_MS: Final = 1_250
-"""A clock that a restart put ahead of wall time only counts until the wall has caught up: its bound need be no further ahead of
-it than this, or a node that crashes again and again would run ahead by `BOUND_AHEAD_MS` more each time."""
+"""The distance of a new bound from a clock that a restart has put ahead of wall time.
+
+Such a clock only increments its counter. With `BOUND_AHEAD_MS` instead, a node in a crash loop would run
+further ahead by that amount at every start.
+"""
 WALL_MS_MAX: Final = (1 << 48) - 1
 
 
 def stamp_at(wall_ms: int) -> Hlc:
-    """The smallest stamp of a Unix millisecond."""
+    """Return the smallest timestamp of a Unix millisecond."""
     return wall_ms << COUNTER_BITS
 
 
 def physical_ms(stamp: Hlc) -> int:
-    """A stamp's physical part, Unix milliseconds."""
+    """Return a timestamp's physical part in Unix milliseconds."""
     return stamp >> COUNTER_BITS
 
 
 class HybridLogicalClock:
-    """One per node. A new clock has no bound and gives no stamps: `restore`, then persist `wanted_bound`, then `set_bound`."""
+    """The clock of one node.
+
+    A new clock issues no timestamps until it has a bound. Call `restore`, persist `wanted_bound`, and then
+    call `set_bound`.
+    """
 
     def __init__(self, max_skew_ms: int) -> None:
         invariant(max_skew_ms >= 0, f"max_skew_ms is {max_skew_ms}, must not be negative")
         self._max_skew_ms = max_skew_ms
         self._last: Hlc = 0
-        """The latest stamp given out or observed; the next is greater."""
+        """The latest timestamp issued or observed."""
         self._bound: Hlc = 0
         self.ahead_ms_max = 0
-        """How far the furthest of the others' stamps was ahead of our wall clock, since the start; refused ones, too."""
+        """The furthest that any remote timestamp, accepted or not, has been ahead of the wall clock since
+        startup.
+        """
         self.refusals = 0
-        """How many of the others' stamps were too far ahead."""
+        """The number of remote timestamps rejected for being too far ahead."""
 
     @property
     def bound(self) -> Hlc:
-        """The durable upper bound: no stamp reaches it. 0 while none is durable."""
+        """The durable upper bound, which no timestamp reaches. It is 0 until a bound is durable."""
         return self._bound
 
     @property
     def last(self) -> Hlc:
-        """The latest stamp given out or observed; no new stamp is at or below it."""
+        """The latest timestamp issued or observed. Every new timestamp is greater."""
         return self._last
 
     def now(self, wall_ms: int) -> Hlc:
-        """A stamp greater than every one before, as near to `wall_ms` (Unix milliseconds) as the bound permits.
+        """Return a timestamp above all earlier ones, as close to `wall_ms` (Unix ms) as the bound allows.
 
-        Kulkarni et al. 2014, "send or local event": physical = max(last, wall), the counter grows on a tie.
-        Breaks an invariant when the bound is used up: the driver must not take stamps before the first bound is durable,
-        and 65 million stamps without a successful write of the bound means a disk that no longer writes.
+        This is the "send or local event" rule of Kulkarni et al. 2014. Exhausting the bound violates an
+        invariant: either the first bound is not durable yet, or the disk has written no new bound during 65
+        million timestamps.
         """
         self._check_wall(wall_ms)
-        # The wall may be past the bound (a jump forward, a slow disk). Stamps then wait below it, and only count.
+        # Wall time can pass the bound after a forward jump or with a slow disk. The physical part then stays
+        # below the bound, and only the counter advances.
         reachable_ms = min(wall_ms, physical_ms(self._bound) - BOUND_RESERVE_MS)
         stamp = max(stamp_at(reachable_ms), self._last + 1)
         invariant(
             stamp < self._bound,
-            "the clock's bound %s is used up: a new bound must be durable first",
+            "the clock's bound %s is exhausted: a new bound must be durable first",
             self._bound,
         )
         self._last = stamp
         return stamp
 
     def observe(self, remote: Hlc, wall_ms: int) -> bool:
-        """Advances to a stamp received, so that the next `now` is greater; False, and nothing changes, if it is refused.
+        """Advance the clock to a received timestamp. Return False, without advancing, if it is rejected.
 
-        Refused is a stamp more than `max_skew_ms` ahead of `wall_ms`, and one that the durable bound does not yet cover
-        (the caller may try again once a new bound is durable; with a working disk this does not happen, as 2 s are left).
+        A timestamp is rejected if it is more than `max_skew_ms` ahead of `wall_ms`, or if the durable bound
+        does not cover it yet. In the second case, which needs a slow disk, the caller may retry once a new
+        bound is durable.
         """
         self._check_wall(wall_ms)
         ahead_ms = physical_ms(remote) - wall_ms
@@ -110,13 +127,15 @@ class HybridLogicalClock:
         return True
 
     def wanted_bound(self, wall_ms: int) -> Hlc | None:
-        """A new bound to persist, 4 s ahead, when less than 2 s are left below the present one; else None.
+        """Return a new bound to persist if the current one is close to exhaustion, otherwise None.
 
-        Ahead of wall time and of what others' stamps may advance to: ahead of the last stamp it need only have room to count.
-        Asked again before `set_bound` it answers again: keep one write of the bound in flight.
+        The new bound is `BOUND_AHEAD_MS` ahead of wall time and of accepted remote timestamps. Above the last
+        timestamp it only needs space for the counter. Every call returns a bound until `set_bound` is called,
+        so the caller must keep only one write in flight.
         """
         self._check_wall(wall_ms)
-        # (Stamps follow the wall, and others' stamps up to the permitted skew. Nothing but a restart goes beyond these.)
+        # Timestamps follow wall time, and remote timestamps up to the maximum skew. Only a restart puts them
+        # further ahead.
         reached = max(stamp_at(wall_ms), min(self._last, stamp_at(wall_ms + self._max_skew_ms)))
         may_follow = self._bound - reached >= stamp_at(BOUND_LEFT_MS_MIN)
         if may_follow and self._bound - self._last >= stamp_at(BOUND_RESERVE_MS):
@@ -124,27 +143,30 @@ class HybridLogicalClock:
         return max(reached + stamp_at(BOUND_AHEAD_MS), self._last + stamp_at(BOUND_COUNTING_MS))
 
     def seal(self) -> Hlc:
-        """Ends this life's stamps; the bound that the next one may start from when it is written as the last word of this.
+        """Stop issuing timestamps, and return the bound to write in the final record of a clean shutdown.
 
-        A stamp after that breaks an invariant: it could be given out again.
+        Requesting a timestamp afterwards violates an invariant, because the next incarnation could issue it
+        again.
         """
         self._bound = self._last + 1
         return self._bound
 
     def set_bound(self, bound: Hlc) -> None:
-        """`bound` is durable. A bound never goes back: that would permit stamps twice after a restart."""
+        """Record that `bound` is durable. It must not decrease, or a restart could repeat timestamps."""
         invariant(bound >= self._bound, f"the clock's bound went back from {self._bound} to {bound}")
         self._bound = bound
 
     def restore(self, bound: Hlc) -> None:
-        """After a restart: every stamp will be at or above the durable `bound` of the life before."""
+        """Continue after a restart, so that every timestamp is at least the previous incarnation's durable
+        `bound`.
+        """
         self.set_bound(bound)
-        # Stamps of the life before are below the bound, so the first one now may be the bound itself.
+        # The previous incarnation's timestamps are below the bound, so the first new one may equal it.
         self._last = max(self._last, bound - 1)
 
     @staticmethod
     def _check_wall(wall_ms: int) -> None:
-        # One second of room at the top, so that a bound always fits 64 bits too.
+        # Leave a margin at the top, so that a bound also fits into 64 bits.
         invariant(
             0 <= wall_ms <= WALL_MS_MAX - 2 * BOUND_AHEAD_MS, "wall time %s ms does not fit 48 bits", wall_ms
         )

@@ -1,13 +1,20 @@
-"""A shard's *age*: the clock by which its keys and leases expire. Replicated milliseconds that no wall clock touches.
+"""A shard's lease time (`age_ms`): the replicated clock by which its keys and leases expire.
 
-Entries carry the age at which they were proposed, and the shard is as old as the oldest that it has applied. A leader goes on
-from there by its own monotonic clock, so the age stands still between leaders, and nothing begins anew.
+Lease time is counted in milliseconds and is independent of wall clocks. Each entry carries the lease time at
+which it was proposed, and the shard's lease time is the highest one applied. A leader continues from there
+with its monotonic clock. Lease time therefore pauses while there is no leader, and TTLs do not restart after
+an election.
 
-Invariant 19 rests on this: *between the proposals of two entries of the log, the shard ages by no more than the time that has
-passed* (on the fastest clock, and a millisecond for rounding). Within a term that is so because each entry reads the clock when
-it is proposed. Between terms, because a clock starts at the age that its leader has applied, and only when that includes every
-entry of earlier terms, all of which were proposed by then. An entry that is proposed before the clock starts carries no age,
-and so has the one from which the clock will go on. tests/unit/protocol/test_lease_clock.py is the model of this argument.
+Invariant 19 relies on this property: between the proposals of two log entries, lease time advances by no more
+than the real time that passed, as measured by the fastest clock, plus a millisecond for rounding.
+
+- Within a term it holds because each entry reads the clock when it is proposed.
+- Across terms it holds because a leader's clock starts at the applied lease time, and only after the leader
+  has applied every entry of earlier terms, all of which were proposed before then.
+- An entry proposed before the clock starts carries no lease time, and so has the value at which the clock
+  will start.
+
+tests/unit/protocol/test_lease_clock.py models this argument.
 """
 
 from __future__ import annotations
@@ -18,25 +25,34 @@ from typing import Final
 from kvnode.types import Seconds, Term
 
 STEP_MAX: Final[Seconds] = 0.5
-"""Between two readings, which are 50 ms apart at most while the node runs. One that was paused could take no renewals, and
-expires nobody on waking."""
+"""The most that lease time advances between two readings, which are normally at most 50 ms apart.
+
+A paused node could not accept renewals, so it must not expire leases when it resumes.
+"""
 
 
 class LeaseClock:
-    """Of one replica; it runs only in the term in which it was started."""
+    """The leader's source of lease time. It runs only in the term in which it was started."""
 
     def __init__(self) -> None:
         self.term: Term = -1
-        self._age_ms = self._read_at = 0.0
+        self._age_ms = 0.0
+        self._read_at = 0.0
         self._monotonic: Callable[[], Seconds] = float
 
     def start(self, term: Term, age_ms: int, monotonic: Callable[[], Seconds]) -> None:
-        """For the leader of `term`, once it has applied an entry of its own. `monotonic` must not be a cached time: one from
-        before a request was sent would take from its time."""
-        self.term, self._age_ms, self._monotonic, self._read_at = term, float(age_ms), monotonic, monotonic()
+        """Start the clock at `age_ms`, once the leader of `term` has applied an entry of that term.
+
+        `monotonic` must not return a cached time. A reading from before a request was sent would shorten its
+        TTL.
+        """
+        self.term = term
+        self._age_ms = float(age_ms)
+        self._monotonic = monotonic
+        self._read_at = monotonic()
 
     def read(self, term: Term) -> int:
-        """The age of an entry that is proposed now; 0: it has none."""
+        """Return the lease time for an entry proposed now, or 0 if the clock is not running in `term`."""
         if term != self.term:
             return 0
         now = self._monotonic()
@@ -46,5 +62,5 @@ class LeaseClock:
 
 
 def expiry(age_ms: int, ttl_ms: int) -> int:
-    """The age at which something ends that gets `ttl_ms` at `age_ms`, which was rounded down."""
+    """Return the lease time at which a TTL set at `age_ms` expires. The extra 1 ms offsets rounding down."""
     return age_ms + ttl_ms + 1

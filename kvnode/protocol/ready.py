@@ -1,15 +1,15 @@
-"""What a shard's pure core asks of its driver, and in which order the driver must do it.
+"""The contract between a replica and its driver: the work that is due, and the order in which to do it.
 
-The core is fed with `on_<event>(…, now)` and drained with `ready(now)`. A driver (the asyncio one, or the simulator) must:
+The driver calls the replica's `on_<event>(..., now)` methods and then drains `ready(now)`. It must:
 
-1. Start `send` at once: nothing in it depends on this node's disk (a leader's appends go out in parallel with its own
-   write; it counts itself only after `on_durable`).
-2. Write `hard_state`, `entries` and `eventual` to the log, in the order of the `Ready`s, and sync.
-3. Only then hand out `answers` and `accepted`, and call `on_durable(durable)`. Without anything to write they still wait
-   for every earlier write of the shard: an answer may depend on it (invariant 1).
-4. Hand out `replies` at once: what they say is committed, and durable here (invariant 2).
+1. Start `send` at once, because nothing in it depends on this node's disk. A leader's appends go out in
+   parallel with its own write, and the leader counts itself only after `on_durable`.
+2. Write `hard_state`, `entries` and `eventual` to the WAL in the order of the `Ready` objects, and sync.
+3. Only then deliver `answers` and `accepted`, and call `on_durable(durable)`. Even if there is nothing to
+   write, they wait for every earlier write of the shard, because a response may depend on it (invariant 1).
+4. Deliver `replies` at once, because their results are committed and durable on this node (invariant 2).
 5. Call `on_time(now)` when `deadline` has passed.
-6. If a write or sync fails, none of 3 happens, ever (invariant 8).
+6. Never perform step 3 after a write or sync has failed (invariant 8).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
 
 
 class Reply:
-    """The outcome of a local request that came with `token`: a result, or a `KvnodeError`."""
+    """The result or `KvnodeError` for the local request that is identified by `token`."""
 
     def __init__(self, token: Any, result: Any) -> None:
         self.token = token
@@ -29,7 +29,7 @@ class Reply:
 
 
 class DurableMark(Value):
-    """What the core learns when a `Ready` is on disk."""
+    """Describes the writes of a `Ready`. The driver passes it to `on_durable` once they are on disk."""
 
     __slots__ = ("eventual", "hard_term", "index", "term")
 
@@ -38,18 +38,19 @@ class DurableMark(Value):
     ) -> None:
         self.index = index
         self.term = term
-        """Of the last entry written, or zeros."""
+        """The term of the last entry written. `index` and `term` are 0 if there were no entries."""
         self.hard_term = hard_term
         """The term of the hard state written, or 0."""
         self.eventual = eventual
-        """(node, incarnation, last sequence) of the eventual writes written."""
+        """The node, incarnation and last sequence number of each origin whose eventual writes were written.
+        """
 
     def _fields(self) -> tuple[object, ...]:
         return self.index, self.term, self.hard_term, self.eventual
 
 
 class Ready:
-    """Everything that became due since the last one."""
+    """All work that has become due since the previous `Ready`."""
 
     def __init__(self, deadline: Seconds) -> None:
         self.deadline = deadline
@@ -57,18 +58,21 @@ class Ready:
         self.entries: tuple[Entry, ...] = ()
         self.eventual: tuple[bytes, ...] = ()
         self.durable: DurableMark | None = None
-        """None: nothing to write."""
+        """None if there is nothing to write."""
         self.send: tuple[Send, ...] = ()
         self.answers: tuple[Answer, ...] = ()
         self.accepted: tuple[Reply, ...] = ()
         self.replies: tuple[Reply, ...] = ()
         self.append_to: tuple[NodeName, ...] = ()
-        """Peers for which `next_append` has something."""
+        """The peers for which `next_append` may return an append."""
         self.snapshot_to: tuple[NodeName, ...] = ()
         """Peers that need a snapshot."""
         self.round_wanted = False
-        """A heartbeat round should start now: strong reads wait for it."""
+        """True if a heartbeat round should start now, because strong reads are waiting for one."""
         self.more = False
-        """Call `ready` again soon: committed entries wait for their turn."""
+        """True if committed entries remain to be applied, so the driver should call `ready` again soon."""
         self.settled: tuple[Any, ...] = ()
-        """Eventual writes that got their place, where somebody may want to hear of it. Losing it is safe."""
+        """The traced or superseded eventual writes that were applied.
+
+        They are only for reporting and safe to lose.
+        """

@@ -1,1 +1,1 @@
-"""One shard on one node: Raft, the held eventual writes, and the state machine, assembled."""
+"""A shard's replica on one node, which combines Raft, the pending eventual writes and the state machine."""

@@ -1,4 +1,4 @@
-"""What applying an entry can answer."""
+"""The result types of applying a log entry to the state machine."""
 
 from __future__ import annotations
 
@@ -8,28 +8,32 @@ from kvnode.errors import KvnodeError
 from kvnode.shard.client_sessions import TxnResult, WriteResult
 from kvnode.shard.placement import MapChanged
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
-from kvnode.types import Origin
+from kvnode.types import Origin, Value
 
 
 class Decision(NamedTuple):
-    """What the anchor's log says of a transaction."""
+    """The outcome of a transaction as recorded in the shard's log."""
 
     end: TxnOutcome
     executed: bytes | None = None
-    """Aborted because the client's request was executed before: its answer then, a `TxnResponse`."""
+    """If it aborted because the client's request had already been executed, the earlier serialized
+    `TxnResponse`.
+    """
     refused: KvnodeError | None = None
-    """Aborted because nobody can know whether the client's request was executed before, or it was not a transaction."""
+    """The error if it aborted because the request id has expired or belongs to a request that was not a
+    transaction.
+    """
     forgotten: bool = False
-    """It is too old: how it ended, nobody knows any more."""
+    """True if the transaction is so old that the shard no longer knows its outcome."""
 
 
 class Expired(NamedTuple):
-    """What an entry that ends things has done."""
+    """The result of an entry that renews, expires or revokes leases and deletes expired keys."""
 
     unknown: frozenset[int]
-    """Leases that it was to renew or revoke, and that had ended."""
+    """The leases named in the entry that had already ended."""
     is_full: bool
-    """It has deleted as many keys as one entry may: more may be due."""
+    """True if the entry deleted the maximum number of keys, so more keys may be due."""
 
 
 class Granted(NamedTuple):
@@ -38,12 +42,15 @@ class Granted(NamedTuple):
     lease: int
 
 
-class Sequenced:
+class Sequenced(Value):
     """The result of an entry with eventual writes."""
 
     def __init__(self, watermarks: dict[Origin, int]) -> None:
         self.watermarks = watermarks
         """The highest sequence number of each origin in the entry."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return tuple(self.watermarks.items())
 
 
 class Retired(NamedTuple):

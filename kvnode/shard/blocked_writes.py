@@ -1,7 +1,7 @@
-"""Eventual writes that got their place in the log while a transaction had their key locked: the locks' queue.
+"""The queue of sequenced eventual writes whose keys are locked by a transaction.
 
-Replicated state. They wait in the order of the log; a write leaves when no lock is in its way any more, together with all
-others of its key, so a key's writes keep their order.
+The queue is replicated state and keeps log order. When a key is unlocked, all of its blocked writes leave the
+queue together, so writes to one key stay in order.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvnode.types import Index, Origin
 
 
 class BlockedWrites:
-    """By number, from 1; numbers begin anew when none waits."""
+    """Blocked writes, numbered from 1 in log order. Numbering restarts when the queue is empty."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -25,19 +25,19 @@ class BlockedWrites:
         return len(self._writes)
 
     def add(self, write: Write) -> int:
-        """The write waits; answers its number."""
+        """Append a write to the queue and return its number."""
         number = next(reversed(self._writes), 0) + 1
         self.restore(number, write)
         return number
 
     def restore(self, number: int, write: Write) -> None:
-        """A stored write; in the order of the numbers."""
+        """Add a stored write. Calls must come in ascending order of `number`."""
         self._writes[number] = write
         self.size_bytes += len(write.key) + len(write.value)
         self._by_key.setdefault(write.key, []).append(write)
 
     def take_unlocked(self, released: Locks, is_locked: Callable[[bytes], bool]) -> list[tuple[int, Write]]:
-        """Takes out, in order, what need not wait any more now that these locks were given back."""
+        """Remove and return, in order, the writes that the release of `released` has unblocked."""
         free = {key for key in self._by_key if released.cover(key) and not is_locked(key)}
         if not free:
             return []
@@ -49,17 +49,17 @@ class BlockedWrites:
         return taken
 
     def at_key(self, key: bytes) -> list[Write]:
-        """What waits for the key, in order."""
+        """Return the blocked writes of a key, in order."""
         return self._by_key.get(key, [])
 
     def keys(self) -> Iterator[bytes]:
-        """Keys with waiting writes, in no useful order."""
+        """Return the keys that have blocked writes, in arbitrary order."""
         return iter(self._by_key)
 
     def has(self, origin: Origin, sequence: int) -> bool:
-        """Whether this very write waits."""
+        """Return True if the write with this origin and sequence number is blocked."""
         return any(w.sequence == sequence and w.origin == origin for w in self._writes.values())
 
     def floor(self, applied: Index) -> Index:
-        """No waiting write has a base below this."""
+        """Return the lowest base index of any blocked write, or `applied` if there is none."""
         return min((write.base for write in self._writes.values()), default=applied)

@@ -1,14 +1,17 @@
-"""What a shard remembers of its clients' writes, so that a retry executes nothing twice (Ongaro 2014, section 6.3).
+"""Deduplicates client writes, so that a retried request executes at most once (Ongaro 2014, section 6.3).
 
-Replicated state: changed by log entries alone, and by their stamps alone where time matters. It has bounds of number, size and
-idle time; whatever is forgotten is an error when it comes again, never a second execution.
+This is replicated state. Only log entries change it, and it takes the time only from their timestamps. It is
+bounded in count, size and idle time. A request whose result was evicted fails when it is retried. It never
+executes a second time.
 
-Invariant 12 of docs/guarantees.md, in detail:
-- A request that executed is answered with its first result, or refused for good: at its session's `forgotten` number or
-  below, or, with that session gone, at `horizon` or below. That holds because a session's `active_at` is never below the
-  `started` of what it executed, `horizon` never below the `active_at` of a session that is gone, and a session that comes
-  back remembers the `horizon` of that moment as `after`.
-- A request that was never tried is refused only where that cannot be told from one that was.
+Invariant 12 of docs/guarantees.md has two parts:
+
+- A retry of an executed request either returns the first result or is rejected permanently. It is rejected if
+  its sequence number is at most the session's `forgotten` or, once the session is evicted, if its `started`
+  is at most `horizon`. This holds because a session's `active_at` is at least the `started` of every request
+  it executed, `horizon` is at least the `active_at` of every evicted session, and a recreated session stores
+  the current `horizon` as `after`.
+- A new request is rejected only if the shard cannot distinguish it from a retry.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ IDLE: Hlc = limits.CLIENT_SESSION_IDLE_MS_MAX << 16
 
 
 class WriteResult(Value):
-    """A strong write took effect."""
+    """The result of a strong put or delete that took effect."""
 
     __slots__ = ("existed", "revision", "sequence_offset")
 
@@ -58,25 +61,27 @@ class TxnResult(Value):
 
 
 class CompareFailure(NamedTuple):
-    """A strong write did not take effect: the key's revision was another one. (No exception: that would keep alive all that
-    whoever raises it has in hand.)"""
+    """The result of a conditional write whose key had a different revision.
+
+    This is stored in place of the exception, because a raised exception keeps its traceback's frames alive.
+    """
 
     revision: Index
     message: str
 
     def error(self) -> CompareFailed:
-        """What the client is told."""
+        """Return the error for the client."""
         return CompareFailed(self.message, revision=self.revision)
 
 
 RequestId = kv.RequestId | kv_pb2.RequestId
 Result = WriteResult | CompareFailure | TxnResult
-"""Of a put or delete; of one that compared in vain; of a transaction: its serialized `TxnResponse`."""
+"""A result that is remembered for retries."""
 
 
 @dataclass(slots=True)
 class _Session:
-    """One client's writes to this shard."""
+    """The remembered results of one client's writes to this shard."""
 
     after: Hlc
     forgotten: int = 0
@@ -87,13 +92,13 @@ class _Session:
 
 
 class ClientSessions:
-    """By session, the longest idle first."""
+    """The client sessions of one shard, ordered from least to most recently active."""
 
     def __init__(self) -> None:
         self.horizon: Hlc = 0
-        """No session that is gone was active later."""
+        """The latest activity timestamp of any evicted session."""
         self.time: Hlc = 0
-        """The largest stamp of any entry with a request."""
+        """The highest timestamp of any entry that carried a request id."""
         self._sessions: OrderedDict[bytes, _Session] = OrderedDict()
         self._size_bytes = 0
         self._changed: dict[bytes, None] = {}
@@ -101,10 +106,13 @@ class ClientSessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
-    # ---- asking -----------------------------------------------------------------------------------------------------
+    # ---- lookup --------------------------------------------------------------------------------------------
 
     def find(self, request: RequestId, now: Hlc) -> Result | SessionExpired | None:
-        """What became of the request, or that nobody can know; None: it was never executed here. `now`: the entry's stamp."""
+        """Return the request's earlier result, or None if the shard has never executed it.
+
+        Return `SessionExpired` if the shard cannot tell. `now` is the timestamp of the entry being applied.
+        """
         self.time = max(self.time, now)
         self._expire_idle()
         session = self._sessions.get(request.session) or _Session(after=self.horizon)
@@ -116,20 +124,21 @@ class ClientSessions:
             return None
         clock = max(self.horizon + 1, self.time)
         return SessionExpired(
-            f"request {request.sequence} of client {request.session.hex()[:8]} is too old, or from a clock too far ahead, to "
-            "know whether it was executed before; this attempt was not",
+            f"cannot tell whether request {request.sequence} of client {request.session.hex()[:8]} was "
+            "already executed: it is too old, or the client's clock is too far ahead; "
+            "this attempt was not executed",
             clock=clock,
         )
 
     def is_new(self, request: RequestId) -> bool:
-        """Whether it is sure that nothing applied here has executed the request. Changes nothing."""
+        """Return True if it is certain that no applied entry has executed the request. Change nothing."""
         session = self._sessions.get(request.session)
         if session is None:
             return request.started > self.horizon
         return request.sequence > session.forgotten and request.sequence not in session.results
 
     def record(self, request: RequestId, result: Result, index: Index) -> None:
-        """The request was executed, by the entry `index`, which asked `find`."""
+        """Remember the result of a request that entry `index` executed. The entry must have called `find`."""
         session = self._sessions.get(request.session)
         if session is None:
             session = self._sessions[request.session] = _Session(after=self.horizon)
@@ -151,7 +160,7 @@ class ClientSessions:
         ):
             self._drop_longest_idle()
 
-    # ---- forgetting -------------------------------------------------------------------------------------------------
+    # ---- eviction ------------------------------------------------------------------------------------------
 
     def _forget_up_to(self, session: _Session, sequence: int) -> None:
         session.forgotten = max(session.forgotten, sequence)
@@ -163,7 +172,7 @@ class ClientSessions:
         self._size_bytes += size_bytes
 
     def _forget_lowest(self, session: _Session) -> None:
-        # An eighth at once, so that a full window does not cost a search for each write.
+        # Evict an eighth at once, so that a full session does not need a sort for every write.
         self._forget_up_to(session, sorted(session.results)[len(session.results) // 8])
 
     def _expire_idle(self) -> None:
@@ -176,10 +185,13 @@ class ClientSessions:
         self._size_bytes -= session.size_bytes
         self._changed[name] = None
 
-    # ---- rows -------------------------------------------------------------------------------------------------------
+    # ---- rows ----------------------------------------------------------------------------------------------
 
     def rows_due(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Sessions that changed since the last call, by name; None: gone."""
+        """Yield the id and row of each session that changed since the last call.
+
+        The row of an evicted one is None.
+        """
         changed = self._changed
         self._changed = {}
         for name in changed:
@@ -187,15 +199,15 @@ class ClientSessions:
             yield name, None if session is None else _encode(name, session)
 
     def restore(self, rows: Iterator[bytes], horizon: Hlc, time: Hlc) -> None:
-        """From what was stored."""
+        """Load the sessions from their stored rows."""
         self.horizon = horizon
         self.time = time
         stored = [replication_pb2.ClientSession.FromString(row) for row in rows]
-        for one in sorted(stored, key=lambda session: session.active_index):
-            session = _Session(one.after, one.forgotten, one.active_at, one.active_index)
-            for result in one.results:
+        for message in sorted(stored, key=lambda session: session.active_index):
+            session = _Session(message.after, message.forgotten, message.active_at, message.active_index)
+            for result in message.results:
                 session.results[result.sequence] = _decode_result(result)
-            self._sessions[one.session] = session
+            self._sessions[message.session] = session
             self._grow(session, sum(map(_size, session.results.values())))
 
 

@@ -1,4 +1,4 @@
-"""Numbers as values: decimal digits, so that a person can read them, from -2^63 to 2^63 - 1. An absent key's number is 0."""
+"""Counter arithmetic on values that hold a signed 64-bit integer in decimal. A missing key counts as 0."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DIGITS_MAX: Final = 19
 
 
 def parse(value: bytes) -> int | None:
-    """The number that the value is; None: it is none."""
+    """Return the integer that the value holds, or None if it is not a valid counter."""
     digits = value[1:] if value[:1] == b"-" else value
     if not digits.isdigit() or len(digits) > DIGITS_MAX:
         return None
@@ -24,20 +24,20 @@ def parse(value: bytes) -> int | None:
 
 
 def number_of(key: bytes, version: Version | None) -> int:
-    """What the key holds. Raises `NotANumber`."""
+    """Return the key's counter value. Raise `NotANumber` if the value is not a valid counter."""
     if version is None or version.value is None:
         return 0
     number = parse(version.value)
     if number is None:
-        shown = version.value[:40].decode(errors="replace") + ("…" if len(version.value) > 40 else "")
+        excerpt = version.value[:40].decode(errors="replace") + ("…" if len(version.value) > 40 else "")
         raise NotANumber(
-            f"key {key!r} holds {shown!r}, which is no whole number from -2^63 to 2^63 - 1", key=key
+            f"key {key!r} holds {excerpt!r}, which is not an integer from -2^63 to 2^63 - 1", key=key
         )
     return number
 
 
 def added(request: kv_pb2.IncrementRequest, number: int) -> int | None:
-    """The sum; None: it would be out of bounds."""
+    """Return `number` plus the request's increment, or None if the sum is out of bounds."""
     total = number + (request.by if request.HasField("by") else 1)
     low = request.min if request.HasField("min") else NUMBER_MIN
     high = request.max if request.HasField("max") else NUMBER_MAX
@@ -45,7 +45,10 @@ def added(request: kv_pb2.IncrementRequest, number: int) -> int | None:
 
 
 def changed(version: Version | None, change: Change) -> bytes | None:
-    """What an eventual write makes of what the key holds. None of an increment: that, or the sum, is no number."""
+    """Return the key's value after an eventual write.
+
+    Return None for a delete, and for an increment if the old value or the sum is not a valid counter.
+    """
     if not isinstance(change, int):
         return change
     number = 0 if version is None or version.value is None else parse(version.value)

@@ -1,7 +1,7 @@
-"""What a transaction's part means for one shard: its locks, its writes, whether its comparisons hold, what its reads see.
+"""Evaluates one shard's part of a transaction: its locks, comparisons, reads and writes.
 
-Pure functions over the shard's state. All reads see the state before the transaction's writes. A part's work is bounded: so
-many bytes of results, so many rows.
+Nothing here changes the shard's state. All reads see the state before the transaction's writes. The size of a
+part's results and the number of rows that it scans are bounded.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Results = list[kv_pb2.BatchResult]
 
 
 class State(Protocol):
-    """What is evaluated against; the state machine is one."""
+    """The read-only view of a shard that evaluation needs. `StateMachine` implements it."""
 
     horizon: Index
     expiry: Expiry
@@ -36,13 +36,13 @@ class State(Protocol):
 
 
 def prefix_interval(prefix: bytes) -> Interval:
-    """The keys that begin with the prefix."""
+    """Return the interval of all keys that start with `prefix`."""
     stripped = prefix.rstrip(b"\xff")
     return Interval(prefix, stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None)
 
 
 def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> Iterator[bytes]:
-    """Yield the keys that the operations may write, with `sequence_suffix` appended to those of sequential puts."""
+    """Yield the keys that the operations may write, appending `sequence_suffix` for sequential puts."""
     for operation in operations:
         which = operation.WhichOneof("operation")
         if which == "put":
@@ -54,7 +54,7 @@ def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> Iterat
 
 
 class Write(NamedTuple):
-    """A write: the key, its new value or None for a deletion, what was there before, and the new version's expiry and lease."""
+    """A write to one key. `value` is None for a delete, and `lifetime` is the new expiry time and lease."""
 
     key: bytes
     value: bytes | None
@@ -63,7 +63,7 @@ class Write(NamedTuple):
 
 
 def effects_of(operations: Operations, state: State) -> Iterator[Write]:
-    """What the operations write."""
+    """Yield the writes that the operations perform."""
     for operation in operations:
         which = operation.WhichOneof("operation")
         if which == "put":
@@ -94,8 +94,12 @@ def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
 
 
 def check_puts(operations: Operations, state: State) -> None:
-    """What only its entry can tell of a branch. Raises `LeaseEnded`, and `InvalidRequest` where a sequential key has become one
-    that the branch writes besides."""
+    """Run the checks on a branch's puts that are possible only at apply time.
+
+    Raises:
+        LeaseEnded: A put names a lease that has ended.
+        InvalidRequest: A sequential put was given a key that the branch also writes.
+    """
     for operation in operations:
         put = operation.put
         state.expiry.check_lease(put.key, put.lease)
@@ -108,7 +112,8 @@ def check_puts(operations: Operations, state: State) -> None:
 def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes = b"") -> Locks:
     """Return the locks that the part needs, whichever branch is taken.
 
-    Before the part is applied, its sequential puts lack their digits. Pass `State.sequence_suffix` then.
+    Until the part is applied, the keys of its sequential puts have no suffix. Pass
+    `StateMachine.sequence_suffix` in that case.
     """
     writes: dict[bytes, None] = {}
     reads: dict[bytes, None] = {compare.key: None for compare in part.compare}
@@ -125,8 +130,10 @@ def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes 
 
 
 def has_lost(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
-    """Whether a comparison of the part can never hold again: a key's revision only grows, also when it is deleted and made
-    anew."""
+    """Return True if one of the part's revision comparisons can never succeed again.
+
+    A key's revision only grows, even when the key is deleted and created again.
+    """
     for compare in part.compare:
         if compare.revision and compare.operator in EQUAL:
             version = state.version(compare.key)
@@ -136,40 +143,55 @@ def has_lost(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
 
 
 class ReadSet:
-    """One part's reads of one state, and what they rest on."""
+    """Performs the reads of one part and records the versions that they depend on."""
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._rows_left = limits.RANGE_ROWS_SCANNED_MAX
         self._digest = xxhash.xxh3_64()
         self.newest: Index = 0
-        """The latest place of any version that was looked at; of what is not remembered, the collection that forgot it."""
+        """The highest log index of any version read. A missing key counts as written at the GC threshold."""
 
     @property
     def fingerprint(self) -> int:
-        """Hash over everything that was looked at, with its place: equal as long as none of it changes."""
+        """A hash of the keys read and their log indexes.
+
+        It stays the same as long as none of the keys changes.
+        """
         return self._digest.intdigest()
 
-    def _look(self, key: bytes, version: Version | None) -> None:
-        # (An absent key may have been written and deleted, and that collected, without leaving more than a new horizon.)
-        place = version.place if version is not None else self._state.horizon
-        self.newest = max(self.newest, place)
-        self._digest.update(b"%d %d " % (len(key), place) + key)
+    def _record_read(self, key: bytes, version: Version | None) -> None:
+        # A missing key may have been written, deleted and garbage-collected. A higher GC threshold is the
+        # only trace of that.
+        index = version.place if version is not None else self._state.horizon
+        self.newest = max(self.newest, index)
+        self._digest.update(b"%d %d " % (len(key), index) + key)
 
     def _version(self, key: bytes) -> Version | None:
         version = self._state.version(key)
-        self._look(key, version)
+        self._record_read(key, version)
         return version
 
     def matches(self, compares: Iterable[kv_pb2.Compare], then: Operations = ()) -> bool:
-        """Whether all comparisons hold, and what `then` adds stays within its bounds. Raises `NotANumber`."""
-        held = [_holds(compare, self._version(compare.key)) for compare in compares]
+        """Return True if all comparisons hold and the increments in `then` stay within their bounds.
+
+        Raises:
+            NotANumber: A key that is compared as a number or incremented is not a valid counter.
+        """
+        outcomes = [_holds(compare, self._version(compare.key)) for compare in compares]
         increments = (operation.increment for operation in then if operation.HasField("increment"))
-        sums = [added(one, number_of(one.key, self._version(one.key))) for one in increments]
-        return all(held) and None not in sums
+        sums = [
+            added(increment, number_of(increment.key, self._version(increment.key)))
+            for increment in increments
+        ]
+        return all(outcomes) and None not in sums
 
     def results(self, operations: Operations, revision: Index) -> Results:
-        """What the operations answer, should they take effect as `revision`. Raises `InvalidRequest` where that is too much."""
+        """Return the results that the operations have if they take effect at `revision`.
+
+        Raises:
+            InvalidRequest: The results are too large, or the ranges scan too many rows.
+        """
         results: Results = []
         size = 0
         for operation in operations:
@@ -194,7 +216,8 @@ class ReadSet:
             if size > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX:
                 raise InvalidRequest(
                     "then",
-                    f"its reads return more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} bytes from one shard; read less",
+                    f"the reads return more than {limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX} bytes from "
+                    "one shard; read less in one transaction",
                 )
             results.append(result)
         return results
@@ -215,10 +238,10 @@ class ReadSet:
         limit = request.limit or limits.RANGE_LIMIT_DEFAULT
         size = 0
         last = b""
-        self._look(request.prefix, None)
+        self._record_read(request.prefix, None)
         for key, version in self._state.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
-            # (Half of what the part may return: the page ends before it is too much by itself.)
+            # End the page at half of the part's size limit, so that one range alone does not exceed it.
             large = (
                 size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
             )
@@ -226,14 +249,14 @@ class ReadSet:
                 if not last:
                     raise InvalidRequest(
                         "then",
-                        f"its ranges look at more than {limits.RANGE_ROWS_SCANNED_MAX} rows of one shard, deleted ones too; "
-                        "read fewer at once",
+                        f"the ranges scan more than {limits.RANGE_ROWS_SCANNED_MAX} rows of one shard, "
+                        "including deleted keys; read fewer keys in one transaction",
                     )
                 response.next_page_token = last
                 break
             last = key
             self._rows_left -= 1
-            self._look(key, version)
+            self._record_read(key, version)
             if version.value is not None:
                 size += len(key) + len(value)
                 response.items.add(
@@ -274,13 +297,13 @@ def _holds(compare: kv_pb2.Compare, version: Version | None) -> bool:
         return actual == expected
     if operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL:
         return actual != expected
-    # (Both are bytes, or both are numbers.)
+    # The operands are either both bytes or both integers.
     greater: bool = actual > expected  # type: ignore[operator]
     return greater if operator == kv_pb2.COMPARE_OPERATOR_GREATER else not greater and actual != expected
 
 
 def get_response(version: Version | None, expiry: Expiry) -> kv_pb2.GetResponse:
-    """A version as a get shows it."""
+    """Return the `GetResponse` for a stored version."""
     if version is None or version.value is None:
         return kv_pb2.GetResponse(found=False)
     return kv_pb2.GetResponse(

@@ -1,9 +1,10 @@
-"""What a shard's latest entries did to its keys, in memory: the history that watches read.
+"""An in-memory buffer of a shard's recent key changes, from which watches read.
 
-The log cannot serve for that: it holds commands, and only apply knows which comparison, branch or verdict held. Not part of the
-replicated state, but the same on all replicas as far back as each has it, so that a position means the same everywhere.
+The Raft log cannot serve this purpose: it holds commands, and the outcome of a comparison, a branch or a
+conflict is known only at apply time. The buffer is not replicated state. It is nevertheless identical on all
+replicas as far back as each one reaches, so a position means the same on every replica.
 
-Invariant: every event of every entry above `floor` is here, in order.
+Invariant: the buffer holds every event of every entry above `floor`, in order.
 """
 
 from __future__ import annotations
@@ -20,32 +21,38 @@ from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
 
 Position = int
-"""An event's place in the log and its ordinal in that entry, as one number that orders them."""
+"""An event's log index and its ordinal within the entry, combined into one sortable integer."""
 ORDINAL_BITS: Final = 20
 WHOLE: Final = (1 << ORDINAL_BITS) - 1
-"""The ordinal behind all that an entry can have."""
+"""An ordinal that is higher than that of any event in an entry."""
 EVENT_OVERHEAD_BYTES: Final = 150
-"""What an event takes in memory beside its bytes, about."""
+"""The approximate memory that an event needs in addition to its payload."""
 
 
 def behind(place: Index, ordinal: int = WHOLE) -> Position:
-    """The position of who has been told this event, or the whole entry."""
+    """Return the position of a watcher that has received the given event, by default the whole entry."""
     return place << ORDINAL_BITS | ordinal
 
 
 def complete(position: Position) -> Index:
-    """The last entry that has been told whole."""
+    """Return the index of the last entry that a watcher at `position` has received completely."""
     return ((position + 1) >> ORDINAL_BITS) - 1
 
 
 class Source:
-    """What made events."""
+    """The origin of the events of one write or transaction."""
 
     __slots__ = ("cause", "name", "traceparent", "writer")
 
     def __init__(self, cause: int, name: str = "", traceparent: str = "", writer: bytes = b"") -> None:
-        """`cause`: an `EventCause`; `name`: of a transaction over shards, or of an eventual write without its shard; `writer`:
-        a `RequestId.session`."""
+        """Create a source.
+
+        Args:
+            cause: An `EventCause`.
+            name: The id of a cross-shard transaction, or of an eventual write without its shard number.
+            traceparent: The W3C trace context of the request.
+            writer: The client's `RequestId.session`.
+        """
         self.cause = cause
         self.name = name
         self.traceparent = traceparent
@@ -53,7 +60,7 @@ class Source:
 
 
 class Event:
-    """One write of one key; `row` is its encoded `Version`. With `lost` it took no effect."""
+    """One write to one key. `row` is the encoded `Version`. If `superseded` is set, it had no effect."""
 
     __slots__ = ("at", "key", "lost", "old", "position", "row", "source")
 
@@ -73,36 +80,37 @@ class Event:
         self.source = source
         self.lost = lost
         self.old = old
-        """What the key held before; None: it did not exist."""
+        """The key's previous version, or None if the key did not exist."""
         self.at = at
-        """When it was applied here, by the clock of stages."""
+        """The time at which this replica applied the write, on the clock that times request stages."""
 
     @property
     def place(self) -> Index:
-        """Its entry."""
+        """The log index of the event's entry."""
         return self.position >> ORDINAL_BITS
 
 
 class EventBuffer:
-    """Of one replica. Its node says how much it may keep (`forget`).
+    """The recent events of one replica. The node limits its size by calling `evict`.
 
-    Events are kept packed, in columns: most are never read, and as objects they made every write slower.
+    Events are stored packed, in parallel lists. Most are never read, and creating an object for each one
+    slows down every write.
     """
 
     def __init__(self) -> None:
-        self.positions: list[Position] = []  # (After a restore they take more than 64 bits.)
+        self.positions: list[Position] = []  # After a restore, positions need more than 64 bits.
         self.keys: list[bytes] = []
         self._packed: list[bytes] = []
         self.floor: Index = 0
         self.size_bytes = 0
         self.source = Source(0)
-        """Of what is added now."""
+        """The source that `add` attaches to new events."""
         self.now = 0.0
         self.is_watched = False
         self._last: Position = 0
 
     def reset(self, applied: Index) -> None:
-        """The state is that of `applied`, and how it came about is not known."""
+        """Drop all events, because the state has jumped to index `applied`."""
         self._drop(len(self.keys))
         self.floor = applied
         self.size_bytes = 0
@@ -111,7 +119,7 @@ class EventBuffer:
     def add(
         self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
     ) -> None:
-        """The next event of the entry that is being applied."""
+        """Append the next event of the entry that is being applied."""
         self._last = max(self._last, behind(place, 0)) + 1
         packed = _pack(row, old, self.source, lost, self.now)
         self.positions.append(self._last)
@@ -120,7 +128,8 @@ class EventBuffer:
         self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
 
     def separate_revisions(self, first: int) -> list[Index]:
-        """Renumber the events from the column `first` on, so that the writes of each key count up to the entry's index.
+        """Renumber the events from offset `first` on, so that each key's revisions count up to the entry's
+        index.
 
         Returns:
             The revisions of the writes that took effect, in order.
@@ -136,15 +145,14 @@ class EventBuffer:
             version = decode_version(event.row)
             version.revision -= later_writes[event.key]
             old = None if event.old is None else previous.get(event.key, event.old)
-            self._packed[at] = _pack(
-                row_of(version), old, event.source, None, event.at
-            )  # Its size does not change.
+            # The packed size does not change, so `size_bytes` stays correct.
+            self._packed[at] = _pack(row_of(version), old, event.source, None, event.at)
             previous[event.key] = version
             revisions.append(version.revision)
         return revisions
 
     def event(self, at: int) -> Event:
-        """The one at that index of the columns."""
+        """Decode the event at the given offset in the buffer."""
         packed = self._packed[at]
         reader = protobuf.Reader(packed[:-8])
         now = read_f64_le(packed, len(packed) - 8)
@@ -164,15 +172,18 @@ class EventBuffer:
         )
 
     def reaches(self, position: Position) -> bool:
-        """Whether everything behind the position is here."""
+        """Return True if the buffer holds every event after `position`."""
         return position >= behind(self.floor)
 
     def after(self, position: Position) -> int:
-        """Where in the columns the first event behind the position is."""
+        """Return the offset of the first event after `position`."""
         return bisect_right(self.positions, position)
 
     def forget(self, size_bytes: int, up_to: Index) -> int:
-        """Drops the oldest entries' events until so much is free, but none above `up_to`; answers how much that was."""
+        """Drop the events of the oldest entries until `size_bytes` are freed, and return the bytes freed.
+
+        Entries above `up_to` are kept.
+        """
         freed = count = 0
         for position in self.positions:
             place = position >> ORDINAL_BITS

@@ -1,6 +1,7 @@
-"""What ends when in a shard: its age, its keys in the order of their expiry, and the keys of each lease. Replicated state.
+"""Tracks a shard's lease time, its keys in order of expiry, and the keys of each lease.
 
-It says which keys are due, and deletes none: an entry does (`state_machine`). Until then a key is there for everybody.
+This is replicated state. The module only finds the keys that are due. The state machine deletes them when it
+applies an entry, and until then they stay visible to all readers.
 """
 
 from __future__ import annotations
@@ -32,21 +33,25 @@ Due = list[tuple[bytes, int]]
 
 
 class Expiry:
-    """Of one shard."""
+    """The expiry state of one shard."""
 
     def __init__(self, table: Table) -> None:
-        """As the table's last freeze has it."""
+        """Load the state that was written at the table's last freeze."""
         self._table = table
-        self.age_ms = self.keys = self.expired_total = 0
-        """See `protocol/lease_clock`; keys with a time of their own; keys that were ever deleted for a time or a lease."""
+        self.age_ms = 0
+        """The shard's lease time, as defined in `protocol.lease_clock`."""
+        self.keys = 0
+        """The number of keys with a TTL."""
+        self.expired_total = 0
+        """The number of keys ever deleted because of a TTL or a lease."""
         if row := table.get(AGE):
             self.age_ms, self.keys, self.expired_total = AGE_FIELDS.unpack(row)
         self.leases = Leases([row for _, row in table.scan(LEASES, b"r")])
         self._none_before = 0
-        """No key expires at a lower age: scans need not pass over the rows that were deleted there."""
+        """No key expires before this lease time. Scans start here to skip deleted rows."""
 
     def before_freeze(self) -> None:
-        """Writes what is in memory into the table; nothing in a shard where nothing ever expired."""
+        """Write the in-memory state to the table. A shard that has never used expiry writes nothing."""
         if self.age_ms or self.keys or self.expired_total or self._table.get(AGE):
             self._table.put(AGE, AGE_FIELDS.pack(self.age_ms, self.keys, self.expired_total))
         for number, row in self.leases.rows_due():
@@ -55,15 +60,18 @@ class Expiry:
             else:
                 self._table.put(LEASES + _U64.pack(number), row)
 
-    # ---- reading ----------------------------------------------------------------------------------------------------
+    # ---- reading -------------------------------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits for the shard to age."""
+        """True if no key or lease is waiting to expire."""
         return not (self.keys or self.leases.living or self.leases.ending)
 
     def left_ms(self, version: Version, age_ms: int = 0) -> int | None:
-        """What is left of a key's time at that age, or at the applied one; None: it stays."""
+        """Return a key's remaining TTL, or None if it does not expire.
+
+        The TTL is measured from `age_ms` or from the applied lease time, whichever is later.
+        """
         expires = version.expires
         if version.lease:
             lease = self.leases.living.get(version.lease)
@@ -71,30 +79,33 @@ class Expiry:
         return max(0, expires - 1 - max(age_ms, self.age_ms)) if expires else None
 
     def keys_of(self, lease: int) -> Iterator[bytes]:
-        """In order."""
+        """Yield the keys that are attached to a lease, in order."""
         for row_key, _ in self._table.scan(LEASED + _U64.pack(lease), LEASED + _U64.pack(lease + 1)):
             yield row_key[9:]
 
     def check_lease(self, key: bytes, lease: int) -> None:
-        """Raises `LeaseEnded` unless a key may be put with it; 0 is none."""
+        """Raise `LeaseEnded` unless the lease is active. Lease 0 means no lease."""
         if lease and lease not in self.leases.living:
             raise LeaseEnded(f"key {key!r}: lease {lease} has ended; nothing was written", lease=lease)
 
     def lifetime(self, ttl_ms: int, lease: int, kept: Version | None) -> tuple[int, int]:
-        """Expiry and lease of a version that is written now; those of `kept`, if that has any."""
+        """Return the expiry time and lease of a new version.
+
+        Those of `kept` take precedence if it has either.
+        """
         if kept is not None and (kept.expires or kept.lease):
             return kept.expires, kept.lease
         return expiry(self.age_ms, ttl_ms) if ttl_ms else 0, lease
 
     def has_due(self, age_ms: int) -> bool:
-        """Whether an entry of that age would find something to end."""
+        """Return True if an entry with lease time `age_ms` would end a lease or delete a key."""
         return (
             bool(self.leases.ending or self.leases.first_due(age_ms))
             or next(self._due_keys(age_ms), None) is not None
         )
 
     def overdue(self) -> Iterator[bytes]:
-        """The first keys that entries should have deleted by now."""
+        """Yield the first keys that should already have been deleted."""
         yield from islice(self._due_keys(self.age_ms - OVERDUE_MS), limits.EXPIRE_MAX)
         yield from islice(
             chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX
@@ -109,13 +120,13 @@ class Expiry:
                     self._none_before = _U64.unpack_from(row_key, 1)[0]
                     is_first = False
                 yield row_key[9:]
-        if is_first:  # (Not before the scan, which may meet a damaged row.)
+        if is_first:  # Advance only after the scan, because the scan may fail on a corrupt row.
             self._none_before = max(since, age_ms + 1)
 
-    # ---- applying ---------------------------------------------------------------------------------------------------
+    # ---- applying ------------------------------------------------------------------------------------------
 
     def on_write(self, key: bytes, old: Version | None, expires: int, lease: int) -> None:
-        """A key gets another version, or is deleted."""
+        """Update the expiry and lease indexes when a key is written or deleted."""
         if old is not None and old.lease:
             self._table.delete(LEASED + _U64.pack(old.lease) + key)
         elif old is not None and old.expires:
@@ -123,7 +134,8 @@ class Expiry:
             self.keys -= 1
         if lease:
             self._table.put(LEASED + _U64.pack(lease) + key, b"")
-            if lease not in self.leases.living:  # It has ended between a transaction's vote and its commit.
+            # The lease ended between a transaction's vote and its commit.
+            if lease not in self.leases.living:
                 self.leases.end(lease, EXPIRED)
         elif expires:
             self._table.put(EXPIRING + _U64.pack(expires) + key, b"")
@@ -131,16 +143,18 @@ class Expiry:
             self._none_before = min(self._none_before, expires)
 
     def expire(self, is_locked: Callable[[bytes], bool]) -> Due:
-        """Ends the first leases whose time is over, and answers the first keys that are due; what is locked waits. Keys of
-        leases and others have half of the room each, and what the others leave."""
+        """End a batch of expired leases, and return a batch of keys to delete. Locked keys are skipped.
+
+        While leases are ending, keys with a TTL get at most half of the batch. Keys of leases fill the rest.
+        """
         for _ in range(limits.EXPIRE_MAX):
             if not (lease := self.leases.first_due(self.age_ms)):
                 break
             self.leases.end(lease, EXPIRED)
         due: Due = []
-        room = limits.EXPIRE_MAX // 2 if self.leases.ending else limits.EXPIRE_MAX
+        count_max = limits.EXPIRE_MAX // 2 if self.leases.ending else limits.EXPIRE_MAX
         for key in self._due_keys(self.age_ms):
-            if len(due) == room:
+            if len(due) == count_max:
                 break
             if not is_locked(key):
                 due.append((key, EXPIRED))
@@ -151,7 +165,7 @@ class Expiry:
         return due
 
     def revoke(self, lease: int, is_locked: Callable[[bytes], bool]) -> Due:
-        """Ends a lease, and answers the first of its keys."""
+        """End a lease and return the first batch of its keys to delete."""
         due: Due = []
         self.leases.end(lease, REVOKED)
         self._drain(lease, due, is_locked)

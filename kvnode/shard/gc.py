@@ -1,8 +1,10 @@
-"""What the replicas of a shard may forget: its leader looks once a second, and puts that into the log.
+"""Decides which tombstones and watermarks a shard can garbage-collect. The leader checks once a second.
 
-Tombstones go once every live replica has applied them, and no live node's waiting eventual write is older: one that comes later
-is superseded (`StateMachine.horizon`). The watermarks of a node's earlier lives go once it says that all they accepted has
-its place: it can say so for ever, as it drops a write only when it has applied the write's entry.
+A tombstone is collected once every live replica has applied it and no live node has an older pending eventual
+write. An older write that arrives afterwards is superseded (`StateMachine.gc_threshold`).
+
+The watermarks of a node's earlier incarnations are retired once the node reports that all their writes are
+sequenced. That report stays true, because a node drops a pending write only after it has applied its entry.
 """
 
 from __future__ import annotations
@@ -40,7 +42,10 @@ def due(
     count_max: int,
     waits_for_pending: bool,
 ) -> list[replication_pb2.Command]:
-    """Return commands for the log, without their time. Unless it `waits_for_pending` writes, they may supersede some."""
+    """Return the garbage collection commands to propose, without timestamps.
+
+    If `waits_for_pending` is False, the commands may cause pending eventual writes to be superseded.
+    """
     commands = []
     if machine.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
@@ -51,9 +56,11 @@ def due(
         horizon = machine.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
-    unplaced = [Origin(holder.me.node, holder.unplaced_life())]
-    unplaced += [Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()]
-    for first in unplaced:
+    oldest_pending = [Origin(holder.me.node, holder.unplaced_life())]
+    oldest_pending += [
+        Origin(peer, _report(progress).incarnation_min) for peer, progress in raft.progress.items()
+    ]
+    for first in oldest_pending:
         if machine.sequenced.has_before(first):
             retire = replication_pb2.RetireCommand(node=first.node, incarnation=first.incarnation - 1)
             commands.append(replication_pb2.Command(retire=retire))

@@ -1,4 +1,7 @@
-"""Classifies writes by their effect on the size of the store, so that a full node knows which ones to reject (invariant 31)."""
+"""Classifies writes by their effect on the store's size, so that a full node knows which to reject.
+
+See invariant 31.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +17,19 @@ class Growth(Enum):
     """The possible effect of a write on the size of the store."""
 
     ADDS = "adds"
-    """It may store a value or a lease. A full node rejects it."""
+    """The write may store a value or a lease. A full node rejects it."""
     RESIDUE = "residue"
-    """It frees nothing, and leaves a tombstone or a remembered result for a while. It may use half of the reserve."""
+    """The write frees nothing and temporarily adds a tombstone or a result. It may use half of the reserve.
+    """
     FREES = "frees"
-    """It deletes a key that exists."""
+    """The write deletes a key that exists."""
     ESSENTIAL = "essential"
-    """It finishes what has begun, or keeps the cluster running. It is never rejected while the log has room."""
+    """The write completes earlier work or keeps the cluster running. It is accepted while the WAL has space.
+    """
 
 
 def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool]) -> Growth:
-    """Classify a command. `exists` tells whether a key has a value now."""
+    """Classify a command. `exists` returns whether a key currently has a value."""
     operation = command.WhichOneof("operation")
     if operation in ("put", "grant"):
         return Growth.ADDS
@@ -35,11 +40,11 @@ def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool])
     part = command.transact.part if operation == "transact" else command.prepare.part
     # Either branch may be taken, and the comparisons are evaluated only when the entry is applied.
     operations = [*part.then, *part.otherwise]
-    kinds = {one.WhichOneof("operation") for one in operations}
+    kinds = {item.WhichOneof("operation") for item in operations}
     if kinds & {"put", "increment"}:
         return Growth.ADDS
     # The results of reads are stored with the client's session, and can be larger than what is deleted.
-    if kinds == {"delete"} and any(exists(one.delete.key) for one in operations):
+    if kinds == {"delete"} and any(exists(item.delete.key) for item in operations):
         return Growth.FREES
     return Growth.RESIDUE
 

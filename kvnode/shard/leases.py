@@ -1,7 +1,8 @@
-"""The leases of a shard: replicated state, in memory, and in rows of some hundred each when the table is frozen.
+"""The leases of one shard.
 
-A lease *lives*, or is *ending* while keys of it are left; then it is forgotten. Its id has its grant's index in it, so one that
-is not here has ended for good (invariant 19).
+Leases are replicated state. They are kept in memory, and written in rows of up to 256 when the table is
+frozen. A lease is first active, then ending while it still has keys, and then removed. Its id contains the
+log index of its grant, so an unknown lease has ended permanently (invariant 19).
 """
 
 from __future__ import annotations
@@ -16,20 +17,23 @@ from kvnode.protocol.lease_clock import expiry
 from kvnode.types import Hlc, Index, Shard
 
 LEASE_FIELDS: Final = struct.Struct(">QIQ")
-"""Id, time, expiry; of one that is ending: id, 0, the `EventCause`."""
+"""The id, TTL and expiry time of an active lease, or the id, 0 and the `EventCause` of an ending one."""
 _ROW_BITS: Final = SHARD_BITS + 8
 """The grants of 256 entries share a row."""
 
 
 def lease_id(history: Hlc, index: Index, shard: Shard, owner: int) -> int:
-    """12 bits of the owner, 41 of the index, 10 of the shard. Each history counts from another place: a cluster that is made
-    anew hardly knows an old one's."""
+    """Return a lease id made of 12 bits for the owner, 41 for the log index and 10 for the shard.
+
+    The index is offset by a value derived from the shard's generation, so a recreated cluster is unlikely to
+    accept the lease ids of its predecessor.
+    """
     number = 1 + (index + ((history >> 16 & 0xFFFFF) << 21)) % ((1 << 41) - 1)
     return owner << OWNER_SHIFT | number << SHARD_BITS | shard
 
 
 class Lease:
-    """Milliseconds: what a renewal gives it, and the age at which it ends."""
+    """An active lease: the TTL that a renewal grants and the lease time at which it expires, in ms."""
 
     __slots__ = ("expires", "ttl_ms")
 
@@ -39,17 +43,20 @@ class Lease:
 
 
 class Leases:
-    """By id."""
+    """The active and the ending leases of a shard, by id."""
 
     def __init__(self, rows: Iterable[bytes]) -> None:
-        """As they were stored."""
+        """Load the leases from their stored rows."""
         self.living: dict[int, Lease] = {}
         self.ending: dict[int, int] = {}
-        """Each with the cause of its keys' deletion."""
+        """The `EventCause` with which the keys of each ending lease are deleted."""
         self._rows: dict[int, dict[int, None]] = {}
         self._changed: dict[int, None] = {}
         self._by_expiry: list[tuple[int, int]] = []
-        """A heap. Renewals and ends leave it as it is: they are found when a lease comes to its top."""
+        """A heap of (expiry time, id).
+
+        Entries of renewed or ended leases are corrected when they reach the top.
+        """
         for row in rows:
             for lease, ttl_ms, last in LEASE_FIELDS.iter_unpack(row):
                 self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
@@ -60,14 +67,14 @@ class Leases:
         self._sort()
 
     def _sort(self) -> None:
-        self._by_expiry = sorted([(one.expires, lease) for lease, one in self.living.items()])
+        self._by_expiry = sorted([(state.expires, lease) for lease, state in self.living.items()])
 
     def _touch(self, lease: int) -> None:
         self._rows.setdefault(lease >> _ROW_BITS, {})[lease] = None
         self._changed[lease >> _ROW_BITS] = None
 
     def grant(self, lease: int, ttl_ms: int, age_ms: int) -> None:
-        """A new one."""
+        """Add a new lease that expires `ttl_ms` after the lease time `age_ms`."""
         if len(self._by_expiry) > 2 * len(self.living) + 1_024:
             self._sort()
         granted = self.living[lease] = Lease(ttl_ms, expiry(age_ms, ttl_ms))
@@ -75,40 +82,43 @@ class Leases:
         self._touch(lease)
 
     def renew(self, lease: int, age_ms: int) -> None:
-        """If it lives: also where its time is over, and no entry has said so yet."""
-        one = self.living.get(lease)
-        if one is not None:
-            one.expires = expiry(age_ms, one.ttl_ms)
+        """Renew a lease if it is active, even if it is past its expiry time and no entry has ended it yet."""
+        state = self.living.get(lease)
+        if state is not None:
+            state.expires = expiry(age_ms, state.ttl_ms)
             self._changed[lease >> _ROW_BITS] = None
 
     def end(self, lease: int, cause: int) -> None:
-        """It is ending from now on, whatever it was."""
+        """Mark a lease as ending, whatever its previous state."""
         self.living.pop(lease, None)
         self.ending.setdefault(lease, cause)
         self._touch(lease)
 
     def forget(self, lease: int) -> None:
-        """One that was ending has no keys any more."""
+        """Remove an ending lease that has no keys left."""
         del self.ending[lease]
         del self._rows[lease >> _ROW_BITS][lease]
         self._changed[lease >> _ROW_BITS] = None
 
     def first_due(self, age_ms: int) -> int:
-        """Of those whose time is over at that age the first by expiry and id, which is the same on all replicas; 0: none."""
+        """Return the first lease that has expired at lease time `age_ms`, or 0 if there is none.
+
+        Leases are ordered by expiry time and id, so all replicas choose the same one.
+        """
         heap = self._by_expiry
         while heap and heap[0][0] <= age_ms:
             expires, lease = heap[0]
-            one = self.living.get(lease)
-            if one is None:
+            state = self.living.get(lease)
+            if state is None:
                 heapq.heappop(heap)
-            elif one.expires == expires:
+            elif state.expires == expires:
                 return lease
             else:
-                heapq.heapreplace(heap, (one.expires, lease))
+                heapq.heapreplace(heap, (state.expires, lease))
         return 0
 
     def rows_due(self) -> list[tuple[int, bytes | None]]:
-        """The rows that have changed since the last time, by number; None: it is gone."""
+        """Return the number and content of each row changed since the last call. None deletes the row."""
         due: list[tuple[int, bytes | None]] = []
         for number in self._changed:
             due.append(
@@ -120,9 +130,9 @@ class Leases:
         return due
 
     def _encoded(self, lease: int) -> bytes:
-        one = self.living.get(lease)
+        state = self.living.get(lease)
         return (
             LEASE_FIELDS.pack(lease, 0, self.ending[lease])
-            if one is None
-            else LEASE_FIELDS.pack(lease, one.ttl_ms, one.expires)
+            if state is None
+            else LEASE_FIELDS.pack(lease, state.ttl_ms, state.expires)
         )

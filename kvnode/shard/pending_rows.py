@@ -1,4 +1,4 @@
-"""Eventual writes without a place in the log, as rows of the store that belong to this replica alone."""
+"""Persists a replica's pending eventual writes as local rows of the store, which are not replicated."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from kvnode.shard.row_validation import readable
 from kvnode.types import Origin
 
 LOCAL: Final = b"l"
-"""What the keys of such rows begin with."""
+"""The key prefix of local rows."""
 
 
 class PendingWriteRows:
-    """Remembers which of them the store has: with them there, the log's records from before a flush may be cut."""
+    """Tracks which pending writes are in the store, so that a flush can drop their WAL records."""
 
     def __init__(self) -> None:
         self._stored: dict[bytes, bool] = {}
@@ -25,34 +25,37 @@ class PendingWriteRows:
         self._in_flush_up_to: dict[Origin, int] = {}
 
     def due(self, writes: Iterable[Write]) -> list[tuple[bytes, bytes | None]]:
-        """Return the changes for a flush: the held writes that the store lacks, and None for those that are held no more."""
+        """Return the changes for a flush: a row for each write not yet stored, and None for each obsolete
+        row.
+        """
         rows: list[tuple[bytes, bytes | None]] = []
-        held: dict[bytes, bool] = {}
+        pending: dict[bytes, bool] = {}
         self._in_flush_up_to = {}
         for write in writes:
             key = LOCAL + f"{write.origin.node}\0{write.origin.incarnation}\0{write.sequence}".encode()
-            held[key] = True
+            pending[key] = True
             self._in_flush_up_to[write.origin] = write.sequence
             if not self._stored.get(key, False):
                 rows.append((key, write.encode()))
-        rows.extend((key, None) for key in self._stored if key not in held)
-        # The store has them when `on_flushed` says so: after a flush that failed the old ones are still to be deleted.
-        self._in_flush = held
+        rows.extend((key, None) for key in self._stored if key not in pending)
+        # `_stored` changes only in `on_flushed`, because after a failed flush the obsolete rows must still be
+        # deleted.
+        self._in_flush = pending
         return rows
 
     def on_flushed(self) -> None:
-        """The store has what `due` returned last."""
+        """Record that the store has the changes that `due` returned last."""
         self._stored = self._in_flush
         self.stored_up_to = self._in_flush_up_to
 
     def on_damaged(self) -> None:
-        """Make the next flush write every row again. A snapshot repairs the shard's other rows, but not these."""
+        """Make the next flush rewrite every row, because a snapshot repairs only the replicated rows."""
         self._stored = dict.fromkeys(self._stored, False)
         self.stored_up_to = {}
 
-    @readable("a stored eventual write that waits for its place")
+    @readable("a stored pending eventual write")
     def read(self, rows: Iterable[tuple[bytes, bytes]]) -> list[Write]:
-        """Those of the last flush, at the start. Raises `Corrupt`."""
+        """Decode the rows of the last flush at startup. Raise `Corrupt` if a row is unreadable."""
         writes = []
         for key, row in rows:
             write = decode_write(row)

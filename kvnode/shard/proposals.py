@@ -1,4 +1,4 @@
-"""A leader's proposals whose fate is not known yet: who waits for which index, and how many bytes that is."""
+"""Tracks a leader's proposals by log index until their outcome is known, along with their total size."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvnode.types import Index, Term
 
 
 class PendingProposal:
-    """A proposal on its way through the log."""
+    """A proposal that is in the log and not yet applied."""
 
     def __init__(self, term: Term, token: Any, size_bytes: int) -> None:
         self.term = term
@@ -18,7 +18,7 @@ class PendingProposal:
 
 
 class Proposals:
-    """Of one replica, whether or not their callers still wait."""
+    """The pending proposals of one replica, including those whose callers have stopped waiting."""
 
     def __init__(self) -> None:
         self.by_index: dict[Index, PendingProposal] = {}
@@ -28,22 +28,22 @@ class Proposals:
     def __len__(self) -> int:
         return len(self.by_index)
 
-    def add(self, index: Index, waiting: PendingProposal) -> None:
-        """One more, at an index that has none."""
-        self.by_index[index] = waiting
-        self._count(waiting.size_bytes)
+    def add(self, index: Index, proposal: PendingProposal) -> None:
+        """Add a proposal at an index that has none."""
+        self.by_index[index] = proposal
+        self._count(proposal.size_bytes)
 
     def take(self, index: Index) -> PendingProposal | None:
-        """The one at this index, which waits no more."""
-        waiting = self.by_index.get(index) if self.by_index else None
-        if waiting is not None:
+        """Remove and return the proposal at `index`, if there is one."""
+        proposal = self.by_index.get(index) if self.by_index else None
+        if proposal is not None:
             del self.by_index[index]
-            self._count(-waiting.size_bytes)
-        return waiting
+            self._count(-proposal.size_bytes)
+        return proposal
 
     def take_all(self, which: Callable[[Index, PendingProposal], bool]) -> list[PendingProposal]:
-        """The same for several."""
-        chosen = {index: waiting for index, waiting in self.by_index.items() if which(index, waiting)}
+        """Remove and return all proposals for which `which` returns True."""
+        chosen = {index: proposal for index, proposal in self.by_index.items() if which(index, proposal)}
         for index in chosen:
             self.take(index)
         return list(chosen.values())

@@ -1,4 +1,4 @@
-"""What a replica shows of a key: its version, and over that, for who wants them, the eventual writes that it holds; pure."""
+"""Reads keys and ranges from a replica, optionally overlaid with its pending eventual writes."""
 
 from __future__ import annotations
 
@@ -14,33 +14,35 @@ from kvnode.types import Origin
 
 
 class VisibleVersion:
-    """What a replica shows for a key."""
+    """The version of a key that a replica returns to a reader."""
 
     __slots__ = ("tentative", "ttl_ms", "version")
 
     def __init__(self, version: Version, tentative: EventualOrigin | None, ttl_ms: int | None = None) -> None:
         self.version = version
         self.tentative = tentative
-        """Of a held write without a place in the log."""
+        """The eventual write that the value comes from, if that write has not been applied yet."""
         self.ttl_ms = ttl_ms
-        """What is left of its time."""
+        """The remaining TTL, or None if the key does not expire."""
 
 
 class EventualOrigin(NamedTuple):
-    """Which eventual write a tentative value comes from."""
+    """Identifies the eventual write that a tentative value comes from."""
 
     origin: Origin
     sequence: int
 
 
 def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | None:
-    """The key as this replica shows it, a deletion too; None: nothing is known of it. `tentative`: with the eventual writes
-    it holds."""
+    """Return the key's visible version, which may be a tombstone, or None if the replica has no version.
+
+    If `tentative` is set, the result includes the effect of pending eventual writes.
+    """
     version = replica.machine.version(key)
-    shown = _overlay(replica, key, version) if tentative else None
-    if shown is None and version is not None:
-        shown = _stored(replica, version)
-    return shown
+    visible = _overlay(replica, key, version) if tentative else None
+    if visible is None and version is not None:
+        visible = _stored(replica, version)
+    return visible
 
 
 def _stored(replica: Replica, version: Version) -> VisibleVersion:
@@ -51,16 +53,16 @@ def _stored(replica: Replica, version: Version) -> VisibleVersion:
 
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
-    # (What waits for a transaction to end has its place in the log, and no effect yet.)
-    held = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
-    if not held:
+    # Blocked writes are in the log but have no effect yet, so they are overlaid like pending writes.
+    pending = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
+    if not pending:
         return None
-    shown: VisibleVersion | None = None
+    visible: VisibleVersion | None = None
     current: Current | None = version.current if version else None
-    for write in sorted(held, key=lambda w: (w.hlc, w.origin)):
+    for write in sorted(pending, key=lambda w: (w.hlc, w.origin)):
         stamp = Stamp(write.hlc, write.origin.node, write.origin.incarnation)
         adds = write.adds
-        value = changed(shown.version if shown else version, write.change)
+        value = changed(visible.version if visible else version, write.change)
         if adds and value is None:
             continue
         if adds or resolve_conflict(stamp, write.base, current, replica.machine.horizon) is None:
@@ -71,36 +73,43 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
             as_version = Version(
                 0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value
             )
-            before = (shown or (version and _stored(replica, version))) if write.keep_ttl else None
+            before = (visible or (version and _stored(replica, version))) if write.keep_ttl else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
-            shown = VisibleVersion(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
-    return shown
+            visible = VisibleVersion(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
+    return visible
 
 
 def scan(
     replica: Replica, start: bytes, end: bytes | None, tentative: bool, reverse: bool = False
 ) -> Iterator[tuple[bytes, VisibleVersion | None]]:
-    """The keys of [start, end) in order, or backwards, None for those that do not exist (any more), so that whoever reads
-    can count what it cost; valid while only synchronous code runs."""
+    """Yield the keys in [start, end) with their visible versions, in ascending or descending order.
+
+    Deleted keys are yielded with None, so that the caller can count the rows scanned. The iterator becomes
+    invalid when the caller yields to the event loop.
+    """
     rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)
     waiting = replica.machine.waiting
     if tentative and (replica.holder.size or waiting):
         keys = dict.fromkeys([*replica.holder.keys_held(), *waiting.keys()])
-        held = sorted((key for key in keys if start <= key and (end is None or key < end)), reverse=reverse)
-        rows = _merge(rows, iter([(key, None) for key in held]), reverse)
+        pending = sorted(
+            (key for key in keys if start <= key and (end is None or key < end)), reverse=reverse
+        )
+        rows = _merge(rows, iter([(key, None) for key in pending]), reverse)
     for key, version in rows:
-        shown = _overlay(replica, key, version) if tentative else None
-        if shown is None and version is not None:
-            shown = _stored(replica, version)
-        yield key, shown if shown is not None and shown.version.value is not None else None
+        visible = _overlay(replica, key, version) if tentative else None
+        if visible is None and version is not None:
+            visible = _stored(replica, version)
+        yield key, visible if visible is not None and visible.version.value is not None else None
 
 
 def _merge(
-    rows: Iterator[tuple[bytes, Version | None]], held: Iterator[tuple[bytes, Version | None]], reverse: bool
+    rows: Iterator[tuple[bytes, Version | None]],
+    pending: Iterator[tuple[bytes, Version | None]],
+    reverse: bool,
 ) -> Iterator[tuple[bytes, Version | None]]:
-    """Rows and held keys in key order, each key once; the row wins."""
+    """Merge stored rows and pending keys in key order. A key in both is yielded once, with its stored row."""
     last: bytes | None = None
-    for key, version in heapq.merge(rows, held, key=lambda row: row[0], reverse=reverse):
+    for key, version in heapq.merge(rows, pending, key=lambda row: row[0], reverse=reverse):
         if key != last:
             yield key, version
         last = key

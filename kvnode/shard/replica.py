@@ -1,7 +1,8 @@
-"""One shard on one node: composes Raft, the held eventual writes and the state machine, and waits for nothing.
+"""One shard's replica on one node: combines Raft, the pending eventual writes and the state machine.
 
-Owns which local request waits for which log index, and what each gets as its outcome. Never does I/O; see `Ready` for what
-the driver owes it. Data flows one way: proposal -> Raft -> (driver: log) -> state machine -> reply.
+The replica tracks which local request waits for which log index, and determines each request's outcome. It
+does no I/O and never blocks. `Ready` lists what the driver must do for it. Data flows in one direction:
+proposal -> Raft -> WAL (written by the driver) -> state machine -> reply.
 """
 
 from __future__ import annotations
@@ -40,13 +41,16 @@ from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin,
 T = TypeVar("T")
 
 UNKNOWN_AFTER: Final[Seconds] = 2.0
-"""How long a proposal of a deposed leader waits to learn its fate before its outcome is called unknown."""
+"""The time after which a deposed leader reports the outcome of its pending proposals as unknown."""
 QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
-"""`ShardLead.quorum_age_ms` of a leader that does not know yet what earlier ones committed: its commit index bounds nothing."""
+"""The `ShardLead.quorum_age_ms` of a leader that has not yet committed an entry of its term.
+
+Such a leader's commit index may be behind its predecessor's, so it gives no bound on staleness.
+"""
 
 
 class Replica:
-    """Feed with `propose`, `read`, `on_…`; drain with `ready`."""
+    """A shard's replica. The driver calls `propose`, `read` and the `on_*` methods, then `ready`."""
 
     def __init__(
         self,
@@ -64,13 +68,19 @@ class Replica:
         now: Seconds,
         floor: tuple[Term, Index] = (0, 0),
     ) -> None:
-        """`voters` have the shard if neither its log nor its table say anything else. `handoff_after`: see `PendingWrites`;
-        `gather_for`: how long eventual writes are gathered for an entry of the log; `floor`: see `Raft`."""
+        """Create a replica from its recovered state.
+
+        Args:
+            voters: The shard's voters, unless its log or its table holds a configuration.
+            handoff_after: Seconds after which other nodes' pending writes are forwarded to the peers.
+            gather_for: Seconds for which the leader batches eventual writes into one entry.
+            floor: The end of the log of an earlier replica of this shard on this node, as in `Raft`.
+        """
         self.shard = shard
         self.me = me
         self.clock = clock
         self.machine = StateMachine(table)
-        # What is flushed was committed, whatever commit index the last hard state remembers.
+        # Flushed entries are committed, even if the last hard state has a lower commit index.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
         self._first_voters = tuple(voters)
         self.raft = Raft(
@@ -90,15 +100,15 @@ class Replica:
         self.flushed: Index = self.machine.applied
         self.waiting = Proposals()
         self.on_configured: Callable[[Replica], None] = lambda replica: None
-        """Told when the shard's replicas have changed, as this one knows them."""
+        """Called when this replica's configuration changes."""
         self._configured = self.raft.configuration
         self.installing = False
-        """A snapshot is being installed: the log must not move."""
+        """True while a snapshot is being installed. The log must not change during that time."""
         self.awaits_repair = False
-        """It has asked for a snapshot, and applies nothing meanwhile."""
+        """True after the replica has requested a snapshot for repair. It applies nothing until then."""
         self._deposed_at: Seconds | None = None
         self._sequencer = Sequencer(self.holder, self.machine, gather_for)
-        self._holds_more = False
+        self._has_new_pending = False
         self._replies: list[Reply] = []
         self._accepted: list[Reply] = []
         self._eventual_due: list[Write] = []
@@ -107,10 +117,11 @@ class Replica:
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
-        """In which term it led, and when it had applied all that was committed, the last time."""
-        self._held_rows = PendingWriteRows()
+        """The term and time at which this replica, as leader, had last applied every committed entry."""
+        self._pending_rows = PendingWriteRows()
         self.room: Room | None = None
-        """Limits the entries and eventual writes that it takes from peers and sequences. None means no limit."""
+        """Limits the entries and eventual writes that the replica accepts and sequences. None means no limit.
+        """
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
@@ -118,55 +129,58 @@ class Replica:
         return command.SerializeToString()
 
     def _configuration(self) -> Configuration:
-        """Who holds the shard, as of the applied index."""
+        """Return the shard's configuration as of the applied index."""
         known = self.machine.place.configuration
         return Configuration(self._first_voters) if known is None else Configuration.of(known)
 
-    # ---- what it is -------------------------------------------------------------------------------------------------
+    # ---- status --------------------------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads the shard, as far as it knows."""
+        """True if this replica believes that it is the leader."""
         return self.raft.role is Role.LEADER
 
     @property
     def takes_proposals(self) -> bool:
-        """Whether it leads and is not handing over."""
+        """True if this replica is the leader and no leadership transfer is in progress."""
         return self.is_leader and self.raft.transfer is None
 
     @property
     def applied(self) -> Index:
-        """Last index applied."""
+        """The index of the last applied entry."""
         return self.machine.applied
 
     @property
     def caught_up(self) -> bool:
-        """Whether it has applied, at some moment since its start, everything that was committed then."""
-        return self.freshness.at is not None or self._knows_all
+        """True if, at some time since startup, the replica had applied every entry committed at that time."""
+        return self.freshness.at is not None or self._applied_term_start
 
     @property
-    def _knows_all(self) -> bool:
-        """Whether it leads and has applied everything that earlier leaders committed."""
+    def _applied_term_start(self) -> bool:
+        """True if this replica is the leader and has applied everything that earlier leaders committed."""
         return self.is_leader and self.applied >= self.raft.term_start_index
 
     @property
     def unflushed_held_bytes(self) -> int:
-        """The size of the held eventual writes that the next flush will add to the store."""
-        return self.holder.size_bytes_after(self._held_rows.stored_up_to)
+        """The size of the pending eventual writes that the next flush will add to the store."""
+        return self.holder.size_bytes_after(self._pending_rows.stored_up_to)
 
     @property
     def sequencing_bytes(self) -> int:
-        """The size of the eventual writes that this leader has put into the log and not applied yet."""
+        """The size of the eventual writes that this leader has proposed and not yet applied."""
         return self._sequencer.in_flight_bytes
 
     def age_ms(self) -> int:
-        """What an entry says of the shard's age that is proposed now: every one must that gives a key or a lease its time."""
+        """Return the lease time for an entry proposed now. Every entry that sets a TTL must carry it."""
         return self.lease_clock.read(self.raft.term)
 
-    # ---- local requests ---------------------------------------------------------------------------------------------
+    # ---- local requests ------------------------------------------------------------------------------------
 
     def propose(self, proposals: Sequence[tuple[object, bytes]], now: Seconds) -> None:
-        """Puts (token, command) into the log. Refused, definitely, where this node may not propose."""
+        """Append (waiter, command) pairs to the log.
+
+        Reply with the definite error `NoLeader` if that is not allowed.
+        """
         if not self.takes_proposals:
             self._replies.extend(Reply(token, self._no_leader()) for token, _ in proposals)
             return
@@ -174,28 +188,35 @@ class Replica:
         for token, data in proposals:
             replaced = self.waiting.take(index)
             if replaced is not None:
-                # An earlier term's proposal lost its place here, but another replica may still bring it back (figure 3.7).
+                # A proposal of an earlier term was overwritten at this index, but another replica may still
+                # commit it (Ongaro 2014, figure 3.7).
                 self._replies.append(Reply(replaced.token, self._unknown()))
             self.waiting.add(index, PendingProposal(self.raft.term, token, len(data)))
             index += 1
 
     def configure(self, configuration: Configuration, now: Seconds) -> None:
-        """Leader: changes the shard's replicas, which is in force at once. Only where `leader.may_configure` says so."""
+        """Propose a configuration, which takes effect at once.
+
+        Call this only if `leader.may_configure` is true.
+        """
         command = replication_pb2.Command(hlc=self.clock(), configure=configuration.to_command())
         leader.configure(self.raft, command.SerializeToString(), now)
 
     def read(self, token: object, now: Seconds) -> None:
-        """A strong read: replied with an index, applied here, once it may read. Only for a leader."""
+        """Start a ReadIndex read. The reply is the read index, sent once this replica has applied it."""
         if not self.is_leader:
             self._replies.append(Reply(token, self._no_leader()))
             return
         leader.on_read(self.raft, token, now)
 
     def end_waits(self, why: KvnodeError, is_last_word: bool) -> None:
-        """Replies to whoever waits for what peers would bring: this node stops, and hears of it only while it still leads."""
+        """Fail the requests that wait for peers, because this node is stopping.
+
+        A leader still learns the outcome of its proposals, so it keeps them unless `is_last_word` is set.
+        """
         self._replies.extend(self.waits.released_by_stop(why))
         if is_last_word or not self.is_leader:
-            self._give_up_waiting(lambda index, waiting: True)
+            self._fail_proposals(lambda index, proposal: True)
 
     def accept(
         self,
@@ -207,11 +228,15 @@ class Replica:
         traceparent: str = "",
         ttl: Ttl = NO_TTL,
     ) -> None:
-        """An eventual write of a local client, stamped above `above`: replied with the write once it is durable here."""
+        """Accept a local client's eventual write, with a timestamp higher than `above`.
+
+        The reply is the `Write`, sent once it is durable on this node.
+        """
         hlc = max(self.clock(), above + 1)
         version = self.machine.version(key)
-        # Above all that this replica shows for the key, whatever the clocks said: who read that must not lose against it.
-        if not isinstance(change, int):  # (What is added is never superseded.)
+        # Order the write after everything that this replica shows for the key, regardless of clock skew.
+        # Otherwise a client's write could lose to a value that the client has read.
+        if not isinstance(change, int):  # Increments are never superseded by timestamp.
             hlc = max(hlc, (version.hlc if version else 0) + 1)
             for pending in self._pending_at(key):
                 hlc = max(hlc, pending.hlc + 1)
@@ -220,22 +245,25 @@ class Replica:
         self._accepted.append(Reply(token, write))
 
     def _pending_at(self, key: bytes) -> list[Write]:
-        """Eventual writes of the key without effect yet: held, or waiting for a transaction to end."""
+        """Return the key's eventual writes that have no effect yet, because they are blocked or pending."""
         return [*self.machine.waiting.at_key(key), *self.holder.held_at_key(key)]
 
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader
-        where = f"the leader is {name}" if name and name != self.me.node else "it has no leader now"
+        where = f"the leader is {name}" if name and name != self.me.node else "there is no leader now"
         return NoLeader(
-            f"shard {self.shard}: {self.me.node} does not lead it, {where}; try again", shard=self.shard
+            f"shard {self.shard}: {self.me.node} is not the leader, {where}; try again", shard=self.shard
         )
 
-    # ---- from peers -------------------------------------------------------------------------------------------------
+    # ---- from peers ----------------------------------------------------------------------------------------
 
     def on_append(
         self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
     ) -> None:
-        """A leader's entries. While a snapshot is being installed, or the disk is full, they are refused."""
+        """Handle a leader's append.
+
+        Reject it during a snapshot installation, or if it has entries and the disk is full.
+        """
         if self.installing or (self.raft.disk_full and append.entries and append.term >= self.raft.term):
             result = replication_pb2.ShardAppendResult(
                 shard=self.shard, term=self.raft.term, out_of_space=True
@@ -250,7 +278,7 @@ class Replica:
             result.wants_snapshot = result.success and self.raft.disk_full
 
     def _shorten(self, append: replication_pb2.ShardAppend) -> bool:
-        """Remove the new entries for which the node has no room. Return True if there were any."""
+        """Remove the new entries for which the node has no space. Return True if there were any."""
         last_index = self.raft.log.last_index
         known = last_index - append.previous_index
         if self.room is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
@@ -275,7 +303,10 @@ class Replica:
         self.raft.on_append_result(sender, result, now)
 
     def on_eventual(self, batch: replication_pb2.EventualBatch, token: object, now: Seconds) -> None:
-        """A peer's eventual writes: answered with what is held once that is durable."""
+        """Store a peer's eventual writes.
+
+        Once they are durable, respond with the highest sequence number stored.
+        """
         origin = Origin(batch.node, batch.incarnation)
         held = self.machine.sequenced[origin]
         if held != EVERYTHING:
@@ -285,7 +316,7 @@ class Replica:
                 )
             room = self.room
             room_bytes = UNLIMITED if room is None else room.bytes_to_hold(self.shard)
-            # The leader must be able to take a write of any size, or that write would block its origin for ever.
+            # The leader must accept a write of any size, or that write would block its origin forever.
             writes = self.holder.on_batch(batch, held, now, room_bytes, self.is_leader)
             if room is not None:
                 room.on_held(sum(write.growth_bytes for write in writes))
@@ -297,9 +328,10 @@ class Replica:
         self.raft.out_answers.append(Answer(token, answer))
 
     def lead(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardLead:
-        """The leader's heartbeat for a follower."""
+        """Return this leader's heartbeat for a follower."""
         raft = self.raft
-        # Before an entry of its term is committed a leader may lag behind what its predecessor has acknowledged.
+        # Until it commits an entry of its term, a leader's commit index may be lower than what its
+        # predecessor acknowledged.
         known = leader.has_committed_in_term(raft)
         quorum_age = now - leader.quorum_heard_at(raft, now)
         return failure_detection_pb2.ShardLead(
@@ -318,41 +350,44 @@ class Replica:
         heard_after: Seconds | None,
         now: Seconds,
     ) -> bool:
-        """A leader's heartbeat; `heard_after`: it was sent after this local time. Answers whether this node follows."""
+        """Handle a leader's heartbeat, and return True if this replica follows that leader.
+
+        `heard_after` is a local time that is known to precede the sending of the heartbeat.
+        """
         follows = self.raft.on_lead(sender, lead, now)
         if follows and heard_after is not None and lead.quorum_age_ms != QUORUM_AGE_UNKNOWN:
             self.freshness.on_commit(lead.commit, heard_after - lead.quorum_age_ms / 1000, self.applied)
         return follows
 
     def staleness(self, now: Seconds) -> Seconds | None:
-        """How far the applied state may be behind the leader's; None: no bound is known."""
+        """Return a bound in seconds on how stale the applied state is, or None if no bound is known."""
         if self.is_leader:
-            # (With a disk that is behind the others' it applies later than they do.)
+            # A leader with a slow disk can apply entries later than its followers do.
             known, at = (self.raft.term, now) if self.applied >= self.raft.commit else self._all_applied
             at = min(at, leader.quorum_heard_at(self.raft, now))
-            return max(0.0, now - at) if self._knows_all and known == self.raft.term else None
+            return max(0.0, now - at) if self._applied_term_start and known == self.raft.term else None
         return None if self.freshness.at is None else max(0.0, now - self.freshness.at)
 
-    # ---- the driver's side ------------------------------------------------------------------------------------------
+    # ---- driver interface ----------------------------------------------------------------------------------
 
     def on_time(self, now: Seconds) -> None:
-        """`Ready.deadline` has passed, or may have."""
+        """Run the timers that are due. It is safe to call this before `Ready.deadline`."""
         self.raft.on_time(now)
         if self._deposed_at is not None and now >= self._deposed_at + UNKNOWN_AFTER:
             self._deposed_at = None
-            self._give_up_waiting(lambda index, waiting: True)
+            self._fail_proposals(lambda index, proposal: True)
 
     def on_durable(self, mark: DurableMark, now: Seconds) -> None:
-        """A `Ready` is on disk."""
+        """Record that the writes of a `Ready` are durable."""
         for node, incarnation, sequence in mark.eventual:
             self.holder.on_durable(Origin(node, incarnation), sequence)
-            self._holds_more = True
+            self._has_new_pending = True
         self.raft.on_durable(mark.index, mark.term, mark.hard_term, now)
 
     def on_flushed(self, index: Index, entries_retained: int) -> None:
-        """The store holds everything up to `index`, synced: the log may forget all but the last entries before it."""
+        """Compact the log after the store has been synced up to `index`, retaining a bounded tail."""
         self.flushed = max(self.flushed, index)
-        self._held_rows.on_flushed()
+        self._pending_rows.on_flushed()
         log = self.raft.log
         floor = leader.snapshot_floor(self.raft)
         kept_from = self.flushed - entries_retained
@@ -363,43 +398,45 @@ class Replica:
         log.compact(min(self.flushed, max(log.offset, kept_from, log.tail_start(self.flushed, size_max))))
 
     def before_freeze(self) -> Index:
-        """Completes the table for a flush; answers the index that it stands for."""
+        """Write the in-memory state to the table before a flush, and return the applied index."""
         self.machine.before_freeze()
         return self.applied
 
     def log_continues(self, index: Index, term: Term) -> bool:
-        """Whether the log has a snapshot's last entry, so that what follows it stays (`RaftLog.reset`)."""
+        """Return True if the log contains a snapshot's last entry, so `RaftLog.reset` keeps the entries after
+        it.
+        """
         return self.raft.log.term(index) == term
 
     def on_snapshot_installed(self, index: Index, term: Term) -> None:
-        """The store's rows were replaced by a snapshot up to (index, term): start over from there."""
+        """Reload the state after a snapshot up to (index, term) has replaced the store's rows."""
         self.machine.reload()
         invariant(
             self.applied == index,
-            f"shard {self.shard}: a snapshot up to {index} holds the state of {self.applied}",
+            f"shard {self.shard}: the snapshot at index {index} holds the state at index {self.applied}",
         )
         self.flushed = self.applied
         self.raft.on_snapshot_installed(index, term, self._configuration())
         for origin, sequence in self.machine.sequenced.items():
             self.holder.on_sequenced(origin, sequence)
-        self._give_up_waiting(lambda at, waiting: at <= index)
+        self._fail_proposals(lambda at, proposal: at <= index)
 
     def restore_held(self, writes: Sequence[Write], now: Seconds) -> None:
-        """Eventual writes found on disk at the start, in any order."""
+        """Restore the pending eventual writes found on disk at startup. They may be in any order."""
         for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
             self.holder.restore(write, self.machine.sequenced[write.origin], now)
 
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
-        """The held eventual writes, for a flush: see `PendingWriteRows`."""
-        return self._held_rows.due(self.holder.writes())
+        """Return the changes to the rows of pending eventual writes for the next flush."""
+        return self._pending_rows.due(self.holder.writes())
 
     def on_damaged(self) -> None:
-        """Record that some stored row of the shard is damaged."""
-        self._held_rows.on_damaged()
+        """Record that a stored row of the shard is corrupt."""
+        self._pending_rows.on_damaged()
 
     def restore_local_rows(self, rows: Iterable[tuple[bytes, bytes]], now: Seconds) -> None:
-        """The local rows of the last flush, at the start."""
-        self.restore_held(self._held_rows.read(rows), now)
+        """Restore the pending eventual writes of the last flush at startup."""
+        self.restore_held(self._pending_rows.read(rows), now)
 
     def maybe_collect(
         self,
@@ -408,21 +445,21 @@ class Replica:
         count_max: int = limits.COLLECT_TOMBSTONES_MAX,
         waits_for_pending: bool = True,
     ) -> None:
-        """Leader: proposes to forget what no live replica needs (`collection`)."""
+        """On the leader, propose to garbage-collect the state that no live replica needs."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
             for command in gc.due(self.raft, self.machine, self.holder, live, count_max, waits_for_pending):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 
     def ready(self, now: Seconds) -> Ready:
-        """Everything that became due: applies what may be applied, drains what the parts have to say."""
+        """Apply committed entries, and return all work that has become due since the last call."""
         raft = self.raft
         self._on_role_change(now)
         if raft.configuration is not self._configured:
             self._configured = raft.configuration
             self.on_configured(self)
         more = self._apply()
-        if self._knows_all and self.applied >= raft.commit:
+        if self._applied_term_start and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
             leader.propose(raft, [Sequencing(self.clock(), writes, self.age_ms()).encode()], now)
@@ -433,9 +470,11 @@ class Replica:
                 self.waits.for_applied(read.index, read.token)
         raft.out_reads.clear()
         self._replies.extend(
-            self.waits.released_by_state(self.applied, self._holds_more, self.machine.transactions.releases)
+            self.waits.released_by_state(
+                self.applied, self._has_new_pending, self.machine.transactions.releases
+            )
         )
-        self._holds_more = False
+        self._has_new_pending = False
         ready = Ready(raft.deadline)
         if self._deposed_at is not None:
             ready.deadline = min(ready.deadline, self._deposed_at + UNKNOWN_AFTER)
@@ -481,7 +520,7 @@ class Replica:
             self._led_term = led_term
             self._sequencer.stop()
             if led_term:
-                self._give_up_waiting(lambda index, waiting: self.raft.log.term(index) != waiting.term)
+                self._fail_proposals(lambda index, proposal: self.raft.log.term(index) != proposal.term)
             self._deposed_at = None if led_term or not self.waiting else now
 
     def _apply(self) -> bool:
@@ -513,25 +552,28 @@ class Replica:
         elif isinstance(result, Retired):
             self.holder.on_sequenced(result.last, EVERYTHING)
         if self.is_leader and entry.index == self.raft.term_start_index:
-            # Only now the watermarks say everything that earlier leaders put into the log.
+            # Only now do the watermarks cover every write that earlier leaders sequenced.
             self._sequencer.start()
         if entry.kind == ENTRY_CONFIGURATION:
             self.raft.configurations.on_applied(entry.index)
         waiting = self.waiting.take(entry.index)
         if waiting is not None:
-            # Another term's entry took the place: ours can never be committed (Log Matching, section 3.5).
+            # If an entry of another term is committed at this index, the proposal can never commit (Log
+            # Matching, Ongaro 2014, section 3.5).
             outcome = result if waiting.term == entry.term else self._no_leader()
             self._replies.append(Reply(waiting.token, outcome))
 
-    def _give_up_waiting(self, lost: Callable[[Index, PendingProposal], bool]) -> None:
-        """Proposals that are `lost` here: whether another replica brings them back, nobody can know."""
+    def _fail_proposals(self, lost: Callable[[Index, PendingProposal], bool]) -> None:
+        """Fail the proposals selected by `lost` with `OutcomeUnknown`, since another replica may still commit
+        them.
+        """
         for waiting in self.waiting.take_all(lost):
             self._replies.append(Reply(waiting.token, self._unknown()))
 
     def _unknown(self) -> KvnodeError:
         return OutcomeUnknown(
-            f"shard {self.shard}: {self.me.node} lost leadership while the write was in its log; it may or may not "
-            "take effect: read the key before you write again",
+            f"shard {self.shard}: {self.me.node} lost leadership while the write was in its log; "
+            "it may or may not take effect: read the key before you write again",
             shard=self.shard,
         )
 

@@ -1,7 +1,7 @@
-"""What a shard's stored rows must look like: damaged ones are `Corrupt`, and a snapshot of such rows replaces nothing.
+"""Validates the format of a shard's stored rows, and of a snapshot's rows while it is installed.
 
-Owns: the check of a snapshot's rows as they are installed. What is readable and wrong, as a flipped bit in a value, is found by
-the store's checksums before.
+Malformed rows raise `Corrupt`, and a snapshot that contains one is not installed. Corruption that leaves a
+row well-formed, such as a flipped bit in a value, is detected earlier by the store's checksums.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _KEY_SIZE_BYTES_MAX: Final = 1 + _NUMBER.size + limits.KEY_SIZE_BYTES_MAX
 
 @contextmanager
 def readable(what: str) -> Iterator[None]:
-    """Within it (or a function that it decorates), stored bytes that cannot be read are `Corrupt`."""
+    """Convert decoding errors into `Corrupt`. Use this as a context manager or as a decorator."""
     try:
         yield
     except _UNREADABLE as error:
@@ -42,13 +42,13 @@ def readable(what: str) -> Iterator[None]:
 
 def _unreadable(what: str, error: Exception) -> Corrupt:
     return Corrupt(
-        f"{what} cannot be read: {error}. The other replicas go on without this node. Check the disk; restore the whole "
-        "data directory from a copy made while the node was stopped"
+        f"{what} cannot be read: {error}. The other replicas continue without this node. Check the disk; "
+        "restore the whole data directory from a copy made while the node was stopped"
     )
 
 
 class _Counts:
-    """What META says of the rows, against what came."""
+    """The rows counted in a snapshot so far, for comparison with its META row."""
 
     def __init__(self) -> None:
         self.keys = self.tombstones = self.superseded = 0
@@ -56,28 +56,31 @@ class _Counts:
 
 
 def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator[tuple[bytes, bytes]]:
-    """The rows, each once it was found to be one; Corrupt, if they are not the whole state at `expected`, in order."""
+    """Yield each row after validating it.
+
+    Raise `Corrupt` unless the rows are the full, sorted state at `expected`.
+    """
     counts = _Counts()
     last = b""
     for key, row in rows:
         if not last < key or len(key) > _KEY_SIZE_BYTES_MAX:
             raise Corrupt(
-                f"a snapshot's row {key[:40]!r} comes behind {last[:40]!r}: rows are missing, or came twice"
+                f"snapshot row {key[:40]!r} after {last[:40]!r} is out of order, duplicated or too long"
             )
         last = key
         try:
             if not _is_row(key, row, counts):
-                raise Corrupt(f"a snapshot's row {key[:40]!r} is of a kind that this release does not know")
+                raise Corrupt(f"snapshot row {key[:40]!r} is malformed or of an unknown kind")
         except _UNREADABLE as error:
-            raise _unreadable(f"a snapshot's row {key[:40]!r}", error) from error
+            raise _unreadable(f"snapshot row {key[:40]!r}", error) from error
         yield key, row
     if counts.meta is None:
-        raise Corrupt("a snapshot ends without its position: it is not whole")
+        raise Corrupt("the snapshot is incomplete: it has no row with its log position")
     index, term, _, _, superseded, keys, tombstones = META_FIELDS.unpack_from(counts.meta)
-    _check_whole(counts, (index, term), expected, superseded, keys, tombstones)
+    _check_complete(counts, (index, term), expected, superseded, keys, tombstones)
 
 
-def _check_whole(
+def _check_complete(
     counts: _Counts,
     position: tuple[Index, Term],
     expected: Position,
@@ -86,59 +89,61 @@ def _check_whole(
     tombstones: int,
 ) -> None:
     if position != tuple(expected):
-        raise Corrupt(f"a snapshot up to {expected[0]}, term {expected[1]}, holds the state of {position}")
-    came = (counts.keys, counts.tombstones, counts.superseded)
-    said = (keys, tombstones, min(superseded, limits.SUPERSEDED_KEPT_PER_SHARD))
-    if came != said:
         raise Corrupt(
-            f"a snapshot holds {came} keys, tombstones and superseded writes, and says that there are {said}"
+            f"the snapshot for index {expected[0]}, term {expected[1]} holds the state at {position}"
+        )
+    found = (counts.keys, counts.tombstones, counts.superseded)
+    declared = (keys, tombstones, min(superseded, limits.SUPERSEDED_KEPT_PER_SHARD))
+    if found != declared:
+        raise Corrupt(
+            f"the snapshot has {found} keys, tombstones and superseded writes, but declares {declared}"
         )
 
 
 def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
-    space = key[:1]
+    prefix = key[:1]
     rest = key[1:]
-    if space == b"d":
+    if prefix == b"d":
         counts.keys += decode_version(row).value is not None
         return 0 < len(rest) <= limits.KEY_SIZE_BYTES_MAX
-    if space == b"t":
+    if prefix == b"t":
         counts.tombstones += 1
         return len(rest) > _NUMBER.size and not row
-    if space == b"s":
+    if prefix == b"s":
         counts.superseded += 1
         decode_superseded(row)
         return len(rest) == _NUMBER.size
-    if space == b"m":
+    if prefix == b"m":
         META_FIELDS.unpack_from(row)
         decode_watermarks(row[META_FIELDS.size :])
         counts.meta = row
         return not rest
-    if space in (b"x", b"k"):
+    if prefix in (b"x", b"k"):
         return len(rest) > _NUMBER.size and not row
-    if space == b"q":
+    if prefix == b"q":
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
-    if space == b"a":
+    if prefix == b"a":
         return not rest and len(row) == AGE_FIELDS.size
-    if space in (b"h", b"o"):
+    if prefix in (b"h", b"o"):
         return not rest and len(row) == _NUMBER.size
-    if space == b"n":
+    if prefix == b"n":
         return not rest and len(row) == HORIZON_FIELDS.size
-    return _is_message(space, rest, row)
+    return _is_message(prefix, rest, row)
 
 
-def _is_message(space: bytes, rest: bytes, row: bytes) -> bool:
-    if space == b"w":
+def _is_message(prefix: bytes, rest: bytes, row: bytes) -> bool:
+    if prefix == b"w":
         replication_pb2.EventualWrite.FromString(row)
         return len(rest) == _NUMBER.size
-    if space == b"v":
+    if prefix == b"v":
         return not rest and bool(replication_pb2.ConfigureCommand.FromString(row).voters)
-    if space == b"g":
+    if prefix == b"g":
         return not rest and bool(members_pb2.ClusterMap.FromString(row).epoch)
-    if space == b"c":
+    if prefix == b"c":
         return replication_pb2.ClientSession.FromString(row).session == rest
-    if space == b"e":
+    if prefix == b"e":
         return rest == _NUMBER.pack(replication_pb2.EndedTransaction.FromString(row).number)
-    if space == b"p":
+    if prefix == b"p":
         transaction = replication_pb2.PreparedTransaction.FromString(row).command.transaction
         return rest == _NUMBER.pack(transaction.start) + transaction.id
     return False

@@ -1,7 +1,7 @@
-"""When eventual writes get their places in the log, on the shard's leader.
+"""Batches pending eventual writes into log entries on a shard's leader.
 
-Owns how many go at once: they are gathered for a moment, so that an entry takes many of them, and only a few entries' worth are
-under way. Which writes come next is the holder's to say, what they do is the state machine's.
+The sequencer waits briefly so that one entry carries many writes, and limits the entries in flight.
+`PendingWrites` chooses which writes come next, and the state machine decides their effect.
 """
 
 from __future__ import annotations
@@ -15,41 +15,47 @@ from kvnode.types import Seconds
 
 
 class Sequencer:
-    """Of one replica; it rests unless that leads and has applied everything that earlier leaders committed."""
+    """Decides when to propose eventual writes.
 
-    def __init__(self, holder: PendingWrites, machine: StateMachine, gather_for: Seconds) -> None:
-        self._holder = holder
+    It runs only on a leader that has applied its term's first entry.
+    """
+
+    def __init__(self, pending: PendingWrites, machine: StateMachine, gather_for: Seconds) -> None:
+        self._pending = pending
         self._machine = machine
         self._gather_for = gather_for
-        self._is_on = False
+        self._is_running = False
         self._in_flight: list[float] = []
-        """How full each entry is that is under way. One ends where a key comes again, so those of hot keys are small."""
+        """The fill ratio of each entry in flight.
+
+        An entry ends at a repeated key, so hot keys make small entries.
+        """
         self.due: Seconds | None = None
-        """When the writes that are held now get their places; None: none wants one."""
+        """The time at which the pending writes are proposed, or None if no timer is needed."""
 
     def start(self) -> None:
-        """The replica leads, and knows every place that was ever given."""
-        self._holder.on_become_leader()
-        self._is_on = True
+        """Start sequencing. The replica must be the leader and have applied all entries of earlier terms."""
+        self._pending.on_become_leader()
+        self._is_running = True
 
     def stop(self) -> None:
-        """It leads no more, or anew."""
-        self._is_on = False
+        """Stop sequencing, because the replica has lost leadership or leads in a new term."""
+        self._is_running = False
         self._in_flight = []
         self.due = None
 
     def on_applied(self) -> None:
-        """One of its entries has taken effect."""
+        """Record that the oldest entry in flight has been applied."""
         del self._in_flight[:1]
 
     @property
     def in_flight_bytes(self) -> int:
-        """An upper estimate of the size of its entries that are not applied yet."""
+        """An upper estimate of the size of the entries in flight."""
         return int(sum(self._in_flight) * limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX)
 
     def next(self, now: Seconds, room: Room | None = None) -> list[Write]:
         """Return the writes of the next entry, or none if no entry is due or `room` has no space for one."""
-        if not (self._is_on and self._holder.size and self._holder.wants_places):
+        if not (self._is_running and self._pending.size and self._pending.wants_places):
             self.due = None
             return []
         if self.due is None:
@@ -62,10 +68,10 @@ class Sequencer:
             or len(waiting) >= limits.TRANSACTION_WAITING_EVENTUAL_MAX
             or waiting.size_bytes >= limits.TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX
         ):
-            self.due = None  # What ends one of these brings the next look.
+            self.due = None  # No timer is needed: the apply that lifts the limit causes another call.
             return []
-        room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._holder.shard)
-        writes = self._holder.next_to_sequence(
+        room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._pending.shard)
+        writes = self._pending.next_to_sequence(
             self._machine.sequenced,
             limits.SEQUENCE_ENTRY_WRITES_MAX,
             limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
@@ -73,7 +79,7 @@ class Sequencer:
         )
         if writes:
             if room is not None:
-                room.on_sequenced(self._holder.shard, sum(write.growth_bytes for write in writes))
+                room.on_sequenced(self._pending.shard, sum(write.growth_bytes for write in writes))
             by_size = sum(write.size_bytes for write in writes) / limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
             self._in_flight.append(min(1.0, max(by_size, len(writes) / limits.SEQUENCE_ENTRY_WRITES_MAX)))
         self.due = self.due if writes else None

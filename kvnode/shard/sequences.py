@@ -1,10 +1,12 @@
-"""Chooses the names of sequential keys (`PutRequest.sequential`). Replicated state.
+"""Chooses the names of sequential keys (`PutRequest.sequential`).
 
-A name is the request's key followed by a *sequence number*, encoded so that higher numbers sort first. The number is the
-write's revision plus the shard's offset. The offset is 0 until a put finds a number under its prefix that is not below its own,
-which happens when keys were imported from another cluster. The offset then rises, and it never falls.
+A name is the request's key followed by a sequence number, encoded so that higher numbers sort first. The
+number is the write's revision plus the shard's offset, which is replicated state. The offset is 0 until a put
+finds a number under its prefix that is not below its own, which happens when keys were imported from another
+cluster. The offset then rises, and it never falls.
 
-Invariant 29: a sequential put never overwrites a key, and a shard never gives out the same number in two log entries.
+Invariant 29: a sequential put never overwrites a key, and a shard never assigns the same number in two log
+entries.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from kvnode.types import Index
 
 OFFSET_ROW: Final = b"o"
 FOLLOWED_NUMBER_MAX: Final = (1 << 56) - 1
-"""No cluster reaches a higher number, so a key that looks like one is the user's own. Following it could use up all numbers."""
+"""No cluster reaches a higher number, so a key with a higher one was named by the user.
+
+Raising the offset to such a number could exhaust the number space.
+"""
 SCAN_ROWS_MAX: Final = 1_000
 """Bounds the search for the newest name where other keys share the prefix."""
 _SUFFIX: Final = re.compile(rb"[0-9a-f]{16}")
@@ -45,7 +50,7 @@ class Sequences:
         self.offset = int.from_bytes(table.get(OFFSET_ROW) or b"", "big")
 
     def next_number(self, key: bytes, revision: Index) -> int:
-        """Return the number that a sequential put of `key` would get at `revision`. Raises `DamagedRow`."""
+        """Return the number that a sequential put of `key` gets at `revision`. May raise `DamagedRow`."""
         prefix = self._data_space + key
         number = revision + self.offset
         if number <= FOLLOWED_NUMBER_MAX:
@@ -61,7 +66,7 @@ class Sequences:
         return number
 
     def allocate(self, key: bytes, revision: Index) -> bytes:
-        """Return the full name for a sequential put of `key` at `revision`, raising the offset if that is necessary."""
+        """Return the full name for a sequential put of `key` at `revision`, raising the offset if needed."""
         number = self.next_number(key, revision)
         self.raise_offset(number - revision)
         return sequential_key(key, number)

@@ -1,4 +1,4 @@
-"""The interface through which a replica asks its node how many entries and eventual writes fit (invariant 31)."""
+"""The interface through which a replica asks its node for disk space (invariant 31)."""
 
 from __future__ import annotations
 

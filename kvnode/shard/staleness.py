@@ -1,4 +1,4 @@
-"""Since when a follower is known to have everything that its leader had: what bounds the staleness of its reads."""
+"""Bounds the staleness of a follower's reads, using the commit indexes in the leader's heartbeats."""
 
 from __future__ import annotations
 
@@ -10,27 +10,30 @@ CANDIDATES_MAX: Final = 100
 
 
 class _Commit(NamedTuple):
-    """A leader's commit index, and a local time at which nothing beyond it was committed yet."""
+    """A leader's commit index, and a local time at which no later entry was committed yet."""
 
     index: Index  # type: ignore[assignment]
     at: Seconds
 
 
 class StalenessTracker:
-    """Of one replica; local times, seconds."""
+    """Tracks the latest local time at which a follower's applied state is known to have been current."""
 
     def __init__(self) -> None:
         self._commits: list[_Commit] = []
         self.at: Seconds | None = None
-        """The applied state was the leader's, or newer, at that time. None: nothing is known."""
+        """The applied state includes everything committed before this local time.
+
+        None if no such time is known.
+        """
 
     def on_commit(self, index: Index, at: Seconds, applied: Index) -> None:
-        """A leader said at `at`, or later, that it has committed up to `index`."""
+        """Record that the leader's commit index was `index` at local time `at` or later."""
         self._commits.append(_Commit(index, at))
         self.on_applied(applied)
 
     def on_applied(self, applied: Index) -> None:
-        """So much is applied now."""
+        """Advance `at` to the latest report whose commit index has been applied."""
         if self._commits:
             reached = [commit.at for commit in self._commits if commit.index <= applied]
             if reached:

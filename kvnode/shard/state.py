@@ -1,27 +1,27 @@
-"""A shard's replicated state: its rows, and how they are read, written and made ready for a flush.
+"""The layout of a shard's table: the key prefix of each kind of row.
 
-Owns the meaning of every row of the shard's table. What an entry does to them is `state_machine`'s affair.
+| key | content |
+|---|---|
+| d + key | the key's version (`version.py`) |
+| t + log index (8 bytes) + key | a tombstone, ordered so that garbage collection finds the oldest first |
+| s + number (8 bytes) | one of the last `SUPERSEDED_KEPT_PER_SHARD` superseded eventual writes |
+| w + number (8 bytes) | an eventual write that is blocked by a transaction's lock |
+| p + start (8 bytes) + id | a prepared transaction |
+| e + number (8 bytes) | one of the last `TRANSACTIONS_ENDED_PER_SHARD_MAX` transaction outcomes |
+| c + session | the results of a client's writes |
+| x + lease time (8 bytes) + key | a key that expires at that time (`expiry.py`) |
+| k + lease (8 bytes) + key | a key that is attached to that lease |
+| q + number (8 bytes) | a group of leases (`leases.py`) |
+| o | the offset of sequential keys, if it is not 0 (`sequences.py`) |
+| a | the shard's lease time and expiry counters |
+| m | the applied index and term, state hash, counters and watermarks |
+| n | the horizons and counters of transactions and client sessions |
+| h | the generation: the timestamp of the first entry, or of the last recovery or restore |
+| v | the shard's configuration, once it has changed |
+| g | the cluster map, in shard 0 only |
+| l + ... | a pending eventual write, which is local to this replica and not replicated |
 
-Rows, by the first byte of their key:
-  d + key                       the key's version (`version.py`)
-  t + place (8 bytes) + key     a tombstone, so that collection finds the oldest first
-  s + number (8 bytes)          a superseded eventual write; the latest `SUPERSEDED_KEPT_PER_SHARD` are kept
-  w + number (8 bytes)          an eventual write that waits for a transaction to end
-  p + start (8 bytes) + id      a transaction that this shard has voted for
-  e + number (8 bytes)          how a transaction ended; the latest `TRANSACTIONS_ENDED_PER_SHARD_MAX` are kept
-  c + session                   what became of a client's writes
-  x + age (8 bytes) + key       a key that expires then (`expiry.py`)
-  k + lease (8 bytes) + key     a key of that lease
-  q + number (8 bytes)          leases (`leases.py`)
-  o                             the offset of sequential keys, once it is not 0 (`sequences.py`)
-  a                             the shard's age, and counters of expiry
-  m                             applied index and term, hash, counters, watermarks
-  n                             horizons and counters of transactions and clients
-                                (p, e, c, q, a, m and n are written when the table is frozen)
-  h                             which history this is: the stamp of the log's first entry, or of `kvnode recover` or `restore`
-  v                             the shard's replicas, once they have changed
-  g                             in shard 0: the cluster's map
-  l + …                         local to this replica, not part of the replicated state: held eventual writes
+The rows p, e, c, q, a, m and n are written only when the table is frozen for a flush.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ HISTORY: Final = b"h"
 
 
 class Position(NamedTuple):
-    """A place in the log."""
+    """The index and term of a log entry."""
 
     index: Index  # type: ignore[assignment]
     term: Term

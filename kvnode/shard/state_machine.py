@@ -1,7 +1,8 @@
-"""What a committed entry does to a shard: committed command -> writes + result.
+"""The replicated state machine of a shard, which applies committed log entries to the shard's rows.
 
-Owns the meaning of every command. Deterministic: the same entries give the same rows, results and
-`state_hash` on every replica (invariant 13); it reads no clock, the time of an entry is in the entry.
+`COMMANDS` lists the handler of each command, and `row_layout` describes the rows. Applying is deterministic:
+the same entries produce the same rows, results and `state_hash` on every replica (invariant 13). The state
+machine reads no clock, because each entry carries its own time.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ Command = kv.PutCommand | Sequencing | replication_pb2.Command
 
 
 class StateMachine:
-    """The replicated state of one shard, stored in a `Table`. Only `apply` changes it, one entry at a time."""
+    """The replicated state of one shard, stored in a `Table`. `apply` advances it by one entry."""
 
     def __init__(self, table: Table) -> None:
         self.table = table
@@ -96,15 +97,18 @@ class StateMachine:
 
     @readable("the stored state of a shard")
     def reload(self) -> None:
-        """Reads what the table's last freeze, or a snapshot, says about the whole."""
+        """Load the in-memory state from the table, as of its last freeze or an installed snapshot."""
         self.applied: Index = 0
         self.applied_term: Term = 0
         self.torn_by: DamagedRow | None = None
-        """An entry met this, and is half applied: nothing is read, applied or flushed until a snapshot replaces it all."""
+        """The corrupt row that left an entry half applied.
+
+        While this is set, nothing is read, applied or flushed. Only a snapshot clears it.
+        """
         self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
         self.sequenced = Watermarks()
         self.settled: list[Settled] = []
-        """Eventual writes that somebody may want to hear of, since `Replica.ready` took them."""
+        """The traced or superseded eventual writes that were applied since the last `Replica.ready`."""
         row = self.table.get(META)
         if row is not None:
             (
@@ -120,13 +124,19 @@ class StateMachine:
         self.events.reset(self.applied)
         history = self.table.get(HISTORY)
         self.history: Hlc = _U64.unpack(history)[0] if history else 0
-        """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
+        """Identifies the shard's history. It is equal on all replicas, and differs in a recreated cluster.
+
+        It is 0 until the first entry is applied.
+        """
         self.place = PlacementState(self.table)
         self.expiry = Expiry(self.table)
         self.sequences = Sequences(self.table, DATA)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
-        """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
+        """The origin, sequence number, revision and key of recently applied eventual writes.
+
+        This serves status queries only and is not replicated state.
+        """
         for value in self._rows(SUPERSEDED):
             record = decode_superseded(value)
             self.superseded[record.origin, record.sequence] = record
@@ -136,24 +146,25 @@ class StateMachine:
         )
         self.clients = ClientSessions()
         self.clients.restore(self._rows(CLIENT), session_horizon, session_time)
-        # (Whoever waits for an end looks again: it may have come with these rows.)
+        # Count the reload as a release, so that lock waiters check again. The new rows may have resolved
+        # their transaction.
         self.transactions = TransactionTable(releases=self.transactions.releases + 1)
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
         self.waiting = BlockedWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
             self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
 
-    def _rows(self, space: bytes) -> Iterator[bytes]:
-        return (row for _, row in self.table.scan(space, _after(space)))
+    def _rows(self, prefix: bytes) -> Iterator[bytes]:
+        return (row for _, row in self.table.scan(prefix, _after(prefix)))
 
     @staticmethod
     @readable("the stored position of a shard")
     def position(meta_row: bytes | None) -> Position:
-        """What a flushed META row stands for; (0, 0) without one."""
+        """Return the log position stored in a META row, or (0, 0) if there is no row."""
         return Position(0, 0) if meta_row is None else Position(*META_FIELDS.unpack_from(meta_row)[:2])
 
     def before_freeze(self) -> None:
-        """Writes what the applied index implies into the table, so that it is flushed in the same transaction."""
+        """Write the in-memory state to the table, so that it is flushed atomically with the applied rows."""
         meta = META_FIELDS.pack(
             self.applied,
             self.applied_term,
@@ -183,10 +194,13 @@ class StateMachine:
         else:
             self.table.put(key, row)
 
-    # ---- reading ----------------------------------------------------------------------------------------------------
+    # ---- reading -------------------------------------------------------------------------------------------
 
     def place_of(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
-        """Where an eventual write took effect, and its key; 0: not lately. A search, as few ask, and mostly for the latest."""
+        """Return the revision and key of a recently applied eventual write, or (0, b"") if it is not found.
+
+        A linear search suffices, because queries are rare and mostly concern the latest writes.
+        """
         for placed in reversed(self.placed):
             if placed[1] == sequence and placed[0] == origin:
                 return placed[2], placed[3]
@@ -198,27 +212,27 @@ class StateMachine:
         return sequential_key(b"", self.applied + 1 + self.sequences.offset)
 
     def version(self, key: bytes) -> Version | None:
-        """The key's version, a tombstone too; None where nothing is remembered."""
-        self._check_whole()
+        """Return the key's version, which may be a tombstone, or None if there is none."""
+        self._check_not_corrupt()
         row = self.table.get(DATA + key)
         return None if row is None else decode_version(row)
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
-        """Versions with start <= key < end in key order, or backwards, tombstones too."""
-        self._check_whole()
+        """Yield the versions of the keys in [start, end), including tombstones, in either direction."""
+        self._check_not_corrupt()
         for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
             yield key[1:], decode_version(row)
 
     def tear(self, by: DamagedRow) -> None:
-        """See `torn_by`. Watches go on at other replicas."""
+        """Mark the state as corrupt and drop the buffered events, so that watches resume elsewhere."""
         self.torn_by = by
         self.events.reset(self.applied)
 
-    def _check_whole(self) -> None:
+    def _check_not_corrupt(self) -> None:
         if self.torn_by is not None:
             raise DamagedRow(self.torn_by.message, **self.torn_by.metadata)
 
-    # ---- writing ----------------------------------------------------------------------------------------------------
+    # ---- writing -------------------------------------------------------------------------------------------
 
     def _write(
         self,
@@ -243,13 +257,14 @@ class StateMachine:
         self.keys += (value is not None) - existed
         if value is None:
             tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key
-            # (One entry may write a key twice: where writes have waited for a transaction.)
+            # One entry can write a key twice when it releases writes that a transaction had blocked.
             self.tombstones += self.table.get(tombstone) is None
             self.table.put(tombstone, b"")
         self._mix(key + row)
 
     def _tombstones(self, up_to: Index) -> Iterator[tuple[bytes, bytes]]:
-        # (Not from the beginning: until the next flush that would pass over all that were collected.)
+        # Start at the GC threshold. Until the next flush, a scan from the beginning would step over every
+        # collected tombstone.
         return self.table.scan(
             TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
         )
@@ -267,7 +282,9 @@ class StateMachine:
         self.horizon = max(self.horizon, horizon)
 
     def oldest_tombstones(self, count: int, up_to: Index) -> Index:
-        """The horizon that collects at most `count` tombstones, none newer than `up_to`; 0 when there is none."""
+        """Return the GC threshold that collects the oldest `count` tombstones up to index `up_to`, or 0 if
+        none.
+        """
         horizon = 0
         for row_key, _ in self._tombstones(up_to):
             horizon = _U64.unpack_from(row_key, 1)[0]
@@ -277,7 +294,7 @@ class StateMachine:
         return horizon
 
     def tombstone_bytes(self) -> int:
-        """Estimate the size of the tombstones from the oldest ones. Each has two rows that contain its key."""
+        """Estimate the size of all tombstones from the oldest ones. Each has two rows with its key."""
         sizes = (
             [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
             if self.tombstones
@@ -299,12 +316,11 @@ class StateMachine:
     def _mix(self, data: bytes) -> None:
         self.state_hash = _hash(data, self.state_hash)
 
-    # ---- applying ----
+    # ---- applying ------------------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> ApplyResult:
-        """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
-        got their place."""
-        invariant(entry.index == self.applied + 1, "entry %s applied behind %s", entry.index, self.applied)
+        """Apply the next entry and return its result."""
+        invariant(entry.index == self.applied + 1, "entry %s applied after %s", entry.index, self.applied)
         put = kv.decode_command(entry.data) if entry.index > 1 else None
         if put is not None:
             result = self._execute_once(entry.index, put, put.request)
@@ -315,8 +331,8 @@ class StateMachine:
             if entry.index == 1 or command.begins_history:
                 self.history = command.hlc
                 self.table.put(HISTORY, _U64.pack(self.history))
-            is_named = command.HasField("request") and not command.HasField("decide")
-            result = self._execute_once(entry.index, command, command.request if is_named else None)
+            has_request_id = command.HasField("request") and not command.HasField("decide")
+            result = self._execute_once(entry.index, command, command.request if has_request_id else None)
         self.applied = entry.index
         self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
@@ -330,7 +346,7 @@ class StateMachine:
         if known is not None:
             return known.error() if isinstance(known, CompareFailure) else known
         result = self._execute(index, command)
-        # (What was refused may be tried again under the same name.)
+        # Other errors are not recorded, so the client can retry a rejected request with the same id.
         if isinstance(result, CompareFailed):
             self._record(index, request, CompareFailure(int(result.metadata["revision"]), result.message))
         elif isinstance(result, (WriteResult, TxnResult)):
@@ -346,7 +362,7 @@ class StateMachine:
             self.events.source = Source(
                 WRITE, "", "", b"" if command.request is None else command.request.session
             )
-            return self._strong(index, command.hlc, command.key, command.value, None)
+            return self._put_or_delete_key(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
             return self._sequence_all(index, command.hlc, command.writes)
         operation = command.WhichOneof("operation") or ""
@@ -357,7 +373,7 @@ class StateMachine:
         )
         return COMMANDS[operation](self, index, command)
 
-    # ---- maintenance commands ----
+    # ---- maintenance commands ------------------------------------------------------------------------------
 
     def _on_term_start(self, index: Index, command: replication_pb2.Command) -> None:
         """Do nothing. The entry exists so that a new leader commits an entry of its own term."""
@@ -373,13 +389,13 @@ class StateMachine:
         self._mix(_U64.pack(result.epoch))
         return result
 
-    # ---- strong writes ----
+    # ---- strong writes -------------------------------------------------------------------------------------
 
     def _on_put(self, index: Index, command: replication_pb2.Command) -> WriteResult | KvnodeError | Locked:
         put = command.put
         expected = put.if_revision if put.HasField("if_revision") else None
         key = self.sequences.allocate(put.key, index) if put.sequential else put.key
-        result = self._strong(
+        result = self._put_or_delete_key(
             index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
         )
         if put.sequential and isinstance(result, WriteResult):
@@ -391,9 +407,9 @@ class StateMachine:
     ) -> WriteResult | KvnodeError | Locked:
         delete = command.delete
         expected = delete.if_revision if delete.HasField("if_revision") else None
-        return self._strong(index, command.hlc, delete.key, None, expected)
+        return self._put_or_delete_key(index, command.hlc, delete.key, None, expected)
 
-    def _strong(
+    def _put_or_delete_key(
         self,
         index: Index,
         hlc: Hlc,
@@ -435,8 +451,9 @@ class StateMachine:
         old: Version | None,
         lifetime: tuple[int, int],
     ) -> None:
-        # Deleting an absent key leaves a tombstone too: an eventual write that has not seen it must not undo it.
-        # Above what it replaces, whatever the clocks said (docs/protocols/eventual.md).
+        # Deleting a missing key also leaves a tombstone, so that an eventual write that has not seen the
+        # delete cannot undo it. The new timestamp exceeds that of the replaced version regardless of clock
+        # skew (docs/protocols/eventual.md).
         self._write(
             revision,
             key,
@@ -450,7 +467,7 @@ class StateMachine:
             lifetime[1],
         )
 
-    # ---- leases and expiry ------------------------------------------------------------------------------------------
+    # ---- leases and expiry ---------------------------------------------------------------------------------
 
     def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
         grant = command.grant
@@ -466,7 +483,7 @@ class StateMachine:
         )
 
     def _on_expire(self, index: Index, command: replication_pb2.Command) -> Expired:
-        """Renewals come first: what has reached the leader in time is not too late."""
+        """Renew leases before expiring any, so that a renewal that reached the leader in time counts."""
         renewed = list(command.expire.renew)
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.age_ms)
@@ -479,47 +496,51 @@ class StateMachine:
     def _delete_due(self, index: Index, due: Due) -> bool:
         for key, cause in due:
             old = self.version(key)
-            invariant(old is not None and old.value is not None, "a key expires that does not exist")
+            invariant(old is not None and old.value is not None, "an expiring key does not exist")
             assert old is not None
             self.events.source = Source(cause)
-            # Right behind what expires: an eventual write that would have replaced that is not superseded by its end.
+            # Order the delete directly after the expiring version. An eventual write that would have replaced
+            # that version is then not superseded by the expiry.
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
         self.expiry.expired_total += len(due)
         self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.living)))
         return len(due) == limits.EXPIRE_MAX
 
-    # ---- transactions -----------------------------------------------------------------------------------------------
+    # ---- transactions --------------------------------------------------------------------------------------
 
     def _on_transact(
         self, index: Index, command: replication_pb2.Command
     ) -> TxnResult | Locked | KvnodeError:
-        """A transaction inside this shard."""
+        """Execute a single-shard transaction."""
         part = command.transact.part
         self.sequences.allocate_all(part, index)
         locked = self._locked(locks_of(part))
         if locked is not None:
             return locked
-        reading = ReadSet(self)
+        reads = ReadSet(self)
         try:
-            succeeded = reading.matches(part.compare, part.then)
+            succeeded = reads.matches(part.compare, part.then)
             branch = part.then if succeeded else part.otherwise
             check_puts(branch, self)
-            results = reading.results(branch, index)
+            results = reads.results(branch, index)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._take_effect(branch, index, index, command.hlc)
+        self._apply_branch(branch, index, index, command.hlc)
         read_at = [kv_pb2.SessionPosition(revision=index)]  # The router adds the shard's number.
         response = kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
         return TxnResult(response.SerializeToString())
 
-    def _take_effect(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
+    def _apply_branch(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
         for key, value, old, lifetime in list(effects_of(branch, self)):
             self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
     def _on_prepare(
         self, index: Index, command: replication_pb2.Command
     ) -> Vote | AlreadyResolved | Locked | KvnodeError:
-        """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
+        """Run phase one of two-phase commit: take the locks and vote yes, or reject the transaction.
+
+        While the locks are held, a repeated prepare returns the same vote.
+        """
         transactions = self.transactions
         prepare = command.prepare
         txn = txn_of(prepare.transaction)
@@ -531,25 +552,26 @@ class StateMachine:
         if known is None:
             self.sequences.allocate_all(part, index)
         else:
-            part = known.command.part  # Its sequential keys have their names already.
+            part = known.command.part  # The stored part already has the full names of its sequential keys.
         wanted = locks_of(part)
         locked = self._locked(wanted) if known is None else None
         if locked is not None:
             return locked
         if known is None and transactions.is_full:
             return Overloaded(
-                f"{len(transactions.prepared)} transactions are prepared in the shard already; try again"
+                f"the shard already has {len(transactions.prepared)} prepared transactions; try again"
             )
         if known is None and any(map(wanted.cover, self.expiry.overdue())):
-            # Else transactions that follow each other closely would keep it locked, and alive.
-            return Overloaded("a key of the transaction has expired, and is about to be deleted; try again")
+            # Otherwise back-to-back transactions could keep an expired key locked, and so alive,
+            # indefinitely.
+            return Overloaded("a key of the transaction has expired and is about to be deleted; try again")
         if known is not None:
             index = known.index
-        reading = ReadSet(self)
+        reads = ReadSet(self)
         try:
-            matched = reading.matches(part.compare, part.then) if known is None else known.matched
-            then = reading.results(part.then, index) if matched else []
-            vote = Vote(index, matched, then, reading.results(part.otherwise, index))
+            matched = reads.matches(part.compare, part.then) if known is None else known.matched
+            then = reads.results(part.then, index) if matched else []
+            vote = Vote(index, matched, then, reads.results(part.otherwise, index))
             if known is None:
                 check_puts(part.then if matched else [], self)
                 check_puts(part.otherwise, self)
@@ -561,7 +583,10 @@ class StateMachine:
         return vote
 
     def _on_decide(self, index: Index, command: replication_pb2.Command) -> Decision:
-        """In the anchor's log: the decision, unless there is one. The client's request is executed here, at most once."""
+        """Record the anchor's decision unless there already is one.
+
+        This executes the client's request at most once.
+        """
         decide = command.decide
         txn = txn_of(decide.transaction)
         if self.transactions.is_forgotten(txn):
@@ -601,14 +626,16 @@ class StateMachine:
         end: TxnOutcome,
         prepared: Prepared | None,
     ) -> None:
-        """Phase two: the writes take effect or not, and what waited for the locks goes on."""
+        """Run phase two: apply the writes if the transaction committed, then apply the writes that it
+        blocked.
+        """
         self._mix(transaction.id + bytes([end.committed]))
         if prepared is None:
             return
         if end.committed:
             part = prepared.command.part
             self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
-            self._take_effect(
+            self._apply_branch(
                 part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at
             )
         released = locks_of(prepared.command.part) if self.waiting else Locks()
@@ -621,18 +648,19 @@ class StateMachine:
             self._separate_revisions(first_event)
 
     def _separate_revisions(self, first_event: int) -> None:
-        """Give each value its own revision where this entry has applied several eventual writes to one key (invariant 30).
+        """Give each value its own revision if this entry applied several eventual writes to one key
+        (invariant 30).
 
-        The last value keeps the entry's index, which is the stored revision. The values before it exist only in events and in
-        the answers of `KV.Operation`, and get the indexes just below. Those are unused for the key, because each of the writes
-        was sequenced by an entry of its own while the key was locked.
+        The last value keeps the entry's index, which is the stored revision. The earlier values exist only in
+        events and in responses of `KV.Operation`, and get the indexes just below. The key has not used those
+        indexes, because each of the writes was sequenced by a separate entry while the key was locked.
         """
         revisions = self.events.separate_revisions(first_event)
         for back in range(1, min(len(revisions), len(self.placed)) + 1):
             origin, sequence, _, key = self.placed[-back]
             self.placed[-back] = (origin, sequence, revisions[-back], key)
 
-    # ---- eventual writes --------------------------------------------------------------------------------------------
+    # ---- eventual writes -----------------------------------------------------------------------------------
 
     def _on_retire(self, index: Index, command: replication_pb2.Command) -> Retired:
         last = Origin(command.retire.node, command.retire.incarnation)
@@ -643,20 +671,29 @@ class StateMachine:
         return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
 
     def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
-        """Answers how far each origin's writes in it go."""
+        """Sequence the writes of one entry."""
         reached: dict[Origin, int] = {}
         for write in writes:
             reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
         return Sequenced(reached)
 
     def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
-        """An eventual write gets its place: here, or where the transaction ends that has its key locked."""
+        """Apply an eventual write, or block it if its key is locked.
+
+        Skip duplicates. Return its sequence number.
+        """
         origin = write.origin
         sequence = write.sequence
         expected = self.sequenced[origin] + 1
         if sequence < expected:
             return sequence
-        invariant(sequence == expected, "eventual write %s %s where %s was due", origin, sequence, expected)
+        invariant(
+            sequence == expected,
+            "eventual write %s %s is out of order, expected %s",
+            origin,
+            sequence,
+            expected,
+        )
         self.sequenced[origin] = sequence
         if self.transactions.locks and self.transactions.locks.is_locked(write.key):
             number = self.waiting.add(write)
@@ -672,12 +709,12 @@ class StateMachine:
         sequence = write.sequence
         old = self.version(key)
         self.events.source = source_of(write)
-        # A stamp from a clock far ahead counts as the leader's time plus the tolerated skew.
+        # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
         adds = write.adds
         if old is not None and (adds or base >= old.place or origin == (old.node, old.incarnation)):
-            # It had seen what it replaces, or its own origin wrote that before it: above it, whatever the clocks said. (An
-            # increment keeps what it finds.)
+            # The write is an increment, or its origin had seen or written the old version. It is therefore
+            # ordered after that version regardless of clock skew.
             hlc = max(hlc, old.hlc + 1)
         value = changed(old, write.change)
         lost: Superseded | None
@@ -731,7 +768,7 @@ def _after(prefix: bytes) -> bytes:
 
 
 def source_of(write: Write) -> Source:
-    """What the events of an eventual write say of it."""
+    """Return the event source for an eventual write."""
     return Source(
         EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent
     )

@@ -1,4 +1,4 @@
-"""Eventual writes that took no effect, as a shard remembers them, and the public names of eventual writes."""
+"""Records of superseded eventual writes, and the public ids of eventual writes."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ _SUPERSEDED: Final = struct.Struct(">QBQQQQ")
 
 
 class SupersededRecord(NamedTuple):
-    """An eventual write that took no effect."""
+    """An eventual write that had no effect."""
 
     origin: Origin
     sequence: int
     key: bytes
     revision: Index
-    """Its place in the log."""
+    """The log index at which the write was superseded."""
     outcome: Superseded
     hlc: Hlc
 
 
 class Settled(NamedTuple):
-    """An eventual write that got its place."""
+    """An eventual write whose outcome has been decided."""
 
     write: Write
     index: Index  # type: ignore[assignment]
     superseded: Superseded | None
-    """Why it has no effect; None: it has."""
+    """The reason why the write had no effect, or None if it took effect."""
 
 
 def encode_superseded(record: SupersededRecord) -> bytes:
-    """The table row."""
+    """Encode a record as a table row."""
     node = record.origin.node.encode()
     outcome = record.outcome
     fields = _SUPERSEDED.pack(
@@ -44,28 +44,32 @@ def encode_superseded(record: SupersededRecord) -> bytes:
 
 
 def decode_superseded(row: bytes) -> SupersededRecord:
-    """The reverse. Raises what `kvnode.shard.row_validation.readable` translates."""
+    """Decode a table row. Wrap calls in `row_validation.readable` to turn errors into `Corrupt`."""
     sequence, reason, by, revision, hlc, incarnation = _SUPERSEDED.unpack_from(row)
     size = row[_SUPERSEDED.size]
     begin = _SUPERSEDED.size + 1
     if len(row) < begin + size:
-        raise ValueError(f"an origin's name of {size} bytes ends after {len(row) - begin}")
+        raise ValueError(f"the origin's name is truncated: {len(row) - begin} of {size} bytes")
     origin = Origin(row[begin : begin + size].decode(), incarnation)
     outcome = Superseded(reason, by)
     return SupersededRecord(origin, sequence, row[begin + size :], revision, outcome, hlc)
 
 
 def operation_id(shard: int, origin: Origin, sequence: int) -> str:
-    """The public name of an eventual write."""
+    """Return the public id of an eventual write."""
     return f"{shard}.{origin.node}.{origin.incarnation}.{sequence}"
 
 
 def parse_operation_id(text: str) -> tuple[int, Origin, int]:
-    """Return the shard, origin and sequence, ignoring `ShardMap.operation_suffix`. Raises ValueError for other text."""
+    """Return the shard, origin and sequence number of an id, ignoring `ShardMap.operation_suffix`.
+
+    Raises:
+        ValueError: The text is not a valid id.
+    """
     text = text.partition("@")[0]
     shard, rest = text.split(".", 1)
     node, incarnation, sequence = rest.rsplit(".", 2)
     parsed = int(shard), Origin(node, int(incarnation)), int(sequence)
     if operation_id(*parsed) != text:
-        raise ValueError(f"{text[:80]!r} is not how it is written")
+        raise ValueError(f"{text[:80]!r} is not a valid operation id")
     return parsed

@@ -1,7 +1,8 @@
-"""Two-phase commit's requests to a shard that is led here: which entry each becomes, and what its outcome answers.
+"""Handles two-phase commit requests on a shard's leader by turning them into log entries.
 
-Generators: whoever serves a request does what they yield, and sends the outcome of each command. Never decides: the state
-machine does, at apply. Every request may come twice, or late; its answer is then what stands (invariant 9).
+Each handler is a generator. The caller performs each step that it yields and sends back the result. The
+handlers decide nothing, since the state machine does that at apply time. A request may arrive twice or late,
+and then gets the recorded outcome (invariant 9).
 """
 
 from __future__ import annotations
@@ -32,12 +33,16 @@ from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
 Answer = TypeVar("Answer")
 Steps = Generator[Locks | Command | None, Any, Answer]
-"""Locks: wait until nobody else holds any that exclude them. A command: propose it, and send what it answered at its apply.
-None: wait until everything is applied that may be committed by now."""
+"""The steps of a handler.
+
+- `Locks`: wait until no other transaction holds a conflicting lock.
+- `Command`: propose the command and send back its result.
+- None: wait until every entry that may be committed by now has been applied.
+"""
 
 
 def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResponse]:
-    """Takes the locks and votes."""
+    """Take the transaction's locks and return this shard's vote."""
     txn = txn_of(request.transaction)
     result = None
     command = PrepareCommand(
@@ -54,14 +59,14 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
             result = AlreadyResolved(end, transactions.horizon)
         elif transactions.is_full and txn not in transactions.prepared:
             raise Overloaded(
-                f"shard {request.shard} has as many transactions under way as it may", shard=request.shard
+                f"shard {request.shard} has too many transactions in flight; try again", shard=request.shard
             )
         else:
             result = yield Command(prepare=command)
     if isinstance(result, AlreadyResolved):
         state = COMMITTED if result.end.committed else ABORTED
         return PrepareResponse(
-            state=state, why=f"shard {request.shard}: it was aborted", horizon=result.horizon
+            state=state, why=f"shard {request.shard}: the transaction was aborted", horizon=result.horizon
         )
     vote = _expect(result, Vote)
     return PrepareResponse(
@@ -70,7 +75,10 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
 
 
 def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideResponse]:
-    """Asks the anchor's log to decide; what it says may differ. FAILED: nobody knows any more how it was decided."""
+    """Propose a decision to the anchor's log and return the recorded one, which may differ.
+
+    The state FAILED means that the anchor no longer knows the outcome.
+    """
     txn = txn_of(request.transaction)
     transactions = machine.transactions
     ended = transactions.ended.get(txn) or transactions.spreading.get(txn)
@@ -101,7 +109,7 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
 
 
 def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[TransactionStatusResponse]:
-    """What the anchor's log says; with `push` it says something final."""
+    """Return the transaction's state at the anchor. With `push`, abort it first if it is undecided."""
     txn = txn_of(request.transaction)
     end = machine.transactions.end_of(txn)
     if request.push and end is None:
@@ -115,16 +123,16 @@ def status(request: TransactionStatusRequest, machine: StateMachine) -> Steps[Tr
 
 
 def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResponse]:
-    """Applies what was decided; answered once that is committed in this shard's log, too."""
+    """Apply the anchor's decision in this shard, and respond once it is committed in this shard's log."""
     txn = txn_of(request.transaction)
     if request.commit and machine.transactions.state_of(txn) is State.INIT:
-        # The vote may be in the log of an earlier leader, and not be applied here yet. A commit where there was none must not
-        # reach the log: it would halt every replica at its apply.
+        # The vote may be in an entry of an earlier leader that is not applied here yet. A commit without a
+        # vote must never reach the log, because applying it would halt every replica.
         yield None
         if machine.transactions.state_of(txn) is State.INIT:
             raise InvalidRequest(
                 "transaction",
-                f"shard {request.shard} has not voted for {txn}: nothing of it can be committed",
+                f"cannot commit transaction {txn}: shard {request.shard} has not voted for it",
             )
     if txn not in machine.transactions.ended:
         command = ResolveCommand(
@@ -136,14 +144,14 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
         end = _expect((yield Command(resolve=command)), Decision).end
         invariant(
             end.committed == request.commit,
-            f"transaction {txn} ended twice in shard {request.shard}, as {end}",
+            f"transaction {txn} has conflicting outcomes in shard {request.shard}; the first was {end}",
         )
     return ResolveResponse()
 
 
 def _expect(result: object, kind: type[Answer]) -> Answer:
-    """The entry's outcome, which is of this kind."""
-    invariant(isinstance(result, kind), f"{kind.__name__} expected, and not {type(result).__name__}")
+    """Return an entry's result after checking that it has the expected type."""
+    invariant(isinstance(result, kind), f"expected {kind.__name__}, got {type(result).__name__}")
     assert isinstance(result, kind)
     return result
 

@@ -1,11 +1,14 @@
-"""The transactions that one shard has voted for, and how those ended: the replicated part of two-phase commit.
+"""The replicated state of two-phase commit in one shard: prepared transactions, their locks, and outcomes.
 
-Owns the rows of transactions and the locks that follow from them. Changed by log entries alone; reads no clock. What a state
-may become is in the tables of `protocol/two_phase_commit/participant.py`.
+Only log entries change this state, and it reads no clock. The allowed transitions are in the tables of
+`protocol/two_phase_commit/participant.py`.
 
-Invariant 10: the first decision in the anchor's log wins; a lock is held from the entry that voted to the
-entry that ended, and by nothing else; what comes late for a transaction that ended finds its end, or is at or below the horizon
-and refused; a decision to commit is kept until every participant has applied it.
+Invariant 10:
+
+- The first decision in the anchor's log wins.
+- A lock is held exactly from the entry that votes to the entry that resolves the transaction.
+- A late request for a resolved transaction finds its outcome, or is at or below the horizon and is rejected.
+- A decision to commit is kept until every participant has applied it.
 """
 
 from __future__ import annotations
@@ -26,77 +29,83 @@ from kvnode.types import Hlc, Index, Shard, Txn
 
 @dataclass(slots=True)
 class Prepared:
-    """This shard has voted yes and waits for the decision."""
+    """A transaction for which this shard has voted yes and awaits the decision."""
 
     command: replication_pb2.PrepareCommand
     index: Index
-    """Of the vote; the revision of what it writes."""
+    """The log index of the vote, which becomes the revision of the transaction's writes."""
     matched: bool
-    """Whether this shard's comparisons hold."""
+    """True if this shard's comparisons hold."""
     size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
 class TxnOutcome:
-    """How a transaction ended."""
+    """The outcome of a transaction."""
 
     committed: bool
     succeeded: bool = False
-    """Which branch was taken."""
+    """True if the `then` branch was taken."""
     committed_at: Hlc = 0
     unresolved: tuple[Shard, ...] = ()
-    """Of the anchor: participants that may not have applied it."""
+    """On the anchor, the participants that may not have applied the outcome yet."""
     number: int = 0
-    """The order of the ends in this shard."""
+    """The position of this outcome among all outcomes recorded in the shard."""
 
 
 class Vote(NamedTuple):
-    """Yes: the locks are held, the writes are staged."""
+    """A yes vote. The shard holds the transaction's locks and has staged its writes."""
 
     index: Index  # type: ignore[assignment]
     matched: bool
     then: Results
-    """What the operations of the branch answer, should it be taken; empty where it cannot be."""
+    """The results of the `then` branch if it is taken. Empty if this shard's comparisons rule it out."""
     otherwise: Results
 
 
 class Locked(NamedTuple):
-    """Nothing happened: these transactions hold locks that are in the way."""
+    """The result of a command that had no effect because other transactions hold conflicting locks."""
 
     holders: tuple[Txn, ...]
 
 
 class AlreadyResolved(NamedTuple):
-    """Nothing happened: it ended already, or is too old to know."""
+    """The result of a prepare that had no effect because the transaction is resolved or below the horizon."""
 
     end: TxnOutcome
     horizon: Hlc
 
 
 class TransactionTable:
-    """One shard's transactions."""
+    """The prepared and recently resolved transactions of one shard."""
 
     def __init__(self, releases: int = 0) -> None:
         self.prepared: dict[Txn, Prepared] = {}
         self.spreading: dict[Txn, TxnOutcome] = {}
-        """Of the anchor: committed, and maybe not applied by all."""
+        """On the anchor, the committed transactions that some participant may not have applied yet."""
         self.ended: OrderedDict[Txn, TxnOutcome] = OrderedDict()
-        """The oldest end first."""
+        """The remembered outcomes, oldest first."""
         self.horizon: Hlc = 0
-        """The largest start of any transaction whose end is forgotten."""
+        """The highest start timestamp of any transaction whose outcome has been evicted."""
         self.ends = 0
-        """How many have ended here; also the number of the latest end."""
+        """The number of outcomes recorded so far, which is also the `number` of the latest one."""
         self.releases = releases
-        """How often a transaction ended here since this process began: somebody may wait for its locks, or for its own."""
+        """Counts the transactions resolved since the process started.
+
+        Lock waiters check again when it changes.
+        """
         self.locks = LockTable()
         self.size_bytes = 0
         self._changed_prepared: dict[Txn, None] = {}
         self._changed_ends: dict[int, Txn | None] = {}
 
-    # ---- asking -----------------------------------------------------------------------------------------------------
+    # ---- lookup --------------------------------------------------------------------------------------------
 
     def end_of(self, txn: Txn) -> TxnOutcome | None:
-        """How it ended; of one that is forgotten, aborted; None: it has not ended here."""
+        """Return the outcome, or None if the transaction is unresolved here.
+
+        A forgotten one counts as aborted.
+        """
         return (
             self.ended.get(txn)
             or self.spreading.get(txn)
@@ -104,34 +113,37 @@ class TransactionTable:
         )
 
     def is_forgotten(self, txn: Txn) -> bool:
-        """Whether it is too old to know how, or whether, it ended here. Whatever it asks for now is refused."""
+        """Return True if the transaction is too old for the shard to know its outcome.
+
+        It can no longer prepare.
+        """
         known = txn in self.prepared or txn in self.ended or txn in self.spreading
         return txn.start <= self.horizon and not known
 
     def state_of(self, txn: Txn) -> State:
-        """What this shard knows of it."""
+        """Return the transaction's state in this shard."""
         if txn in self.prepared:
             return State.PREPARED
-        end = self.end_of(txn)
-        if end is None:
+        outcome = self.end_of(txn)
+        if outcome is None:
             return State.INIT
-        return State.COMMITTED if end.committed else State.ABORTED
+        return State.COMMITTED if outcome.committed else State.ABORTED
 
     @property
     def is_full(self) -> bool:
-        """Whether no further transaction can be prepared."""
+        """True if no further transaction can be prepared."""
         return (
             len(self.prepared) >= limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
             or self.size_bytes >= limits.TRANSACTIONS_PREPARED_SIZE_BYTES_MAX
             or self.locks.ranges >= limits.TRANSACTION_RANGES_PER_SHARD_MAX
         )
 
-    # ---- changing ---------------------------------------------------------------------------------------------------
+    # ---- transitions ---------------------------------------------------------------------------------------
 
     def on_prepare(
         self, command: replication_pb2.PrepareCommand, index: Index, matched: bool, locks: Locks
     ) -> None:
-        """Takes the locks, which nobody holds."""
+        """Record a yes vote and take its locks, which must be free."""
         txn = txn_of(command.transaction)
         next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, f"transaction {txn}")
         self._hold(txn, Prepared(command, index, matched, command.ByteSize()), locks)
@@ -145,7 +157,11 @@ class TransactionTable:
     def on_decide(
         self, command: replication_pb2.DecideCommand, now: Hlc
     ) -> tuple[TxnOutcome, Prepared | None]:
-        """The anchor's decision, or the one that was first; with it, if this ended it, what had been voted for here."""
+        """Record the anchor's decision unless there already is one.
+
+        Returns:
+            The recorded outcome, and the prepared transaction if this call resolved it.
+        """
         txn = txn_of(command.transaction)
         event = Event.COMMIT if command.commit else Event.ABORT
         before = self.state_of(txn)
@@ -154,25 +170,25 @@ class TransactionTable:
         if after is before and known is not None:
             return known, None
         prepared = self._release(txn)
-        end = TxnOutcome(committed=False)
+        outcome = TxnOutcome(committed=False)
         if after is State.COMMITTED:
             assert prepared is not None
             others = tuple(
                 shard for shard in prepared.command.participants if shard != prepared.command.anchor
             )
-            end = TxnOutcome(True, command.succeeded, now, others)
-        return self._remember(txn, end), prepared
+            outcome = TxnOutcome(True, command.succeeded, now, others)
+        return self._remember(txn, outcome), prepared
 
     def on_resolve(self, command: replication_pb2.ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
-        """What the anchor decided. As `on_decide`."""
+        """Record the anchor's decision in a participant. Return the same pair as `on_decide`."""
         txn = txn_of(command.transaction)
         if self.is_forgotten(txn):
             return TxnOutcome(command.commit, command.succeeded, command.committed_at), None
-        end = self.end_of(txn)
-        if end is not None:
-            # (Should the two ever differ, whoever asked finds out: see `Participants.resolve`. An entry must not halt every
-            # replica, now and at each start.)
-            return end, None
+        outcome = self.end_of(txn)
+        if outcome is not None:
+            # If the outcomes ever differ, `transaction_requests.resolve` detects it on the leader. Failing
+            # here would halt every replica, now and at every restart.
+            return outcome, None
         event = Event.COMMIT if command.commit else Event.ABORT
         next_state(PARTICIPANT, self.state_of(txn), event, f"transaction {txn}")
         prepared = self._release(txn)
@@ -181,12 +197,12 @@ class TransactionTable:
         ), prepared
 
     def on_forget(self, txns: Iterable[Txn]) -> None:
-        """Every participant has applied these decisions: they may be forgotten in time."""
+        """Allow these outcomes to be evicted, because every participant has applied them."""
         for txn in txns:
-            end = self.spreading.pop(txn, None)
-            if end is not None:
-                self._drop_row(end.number, txn)
-                self._remember(txn, replace(end, unresolved=()))
+            outcome = self.spreading.pop(txn, None)
+            if outcome is not None:
+                self._drop_row(outcome.number, txn)
+                self._remember(txn, replace(outcome, unresolved=()))
 
     def _release(self, txn: Txn) -> Prepared | None:
         self.releases += 1
@@ -197,72 +213,72 @@ class TransactionTable:
             self._changed_prepared[txn] = None
         return prepared
 
-    def _remember(self, txn: Txn, end: TxnOutcome) -> TxnOutcome:
+    def _remember(self, txn: Txn, outcome: TxnOutcome) -> TxnOutcome:
         self.ends += 1
-        end = replace(end, number=self.ends)
-        self._changed_ends[end.number] = txn
-        if end.unresolved:
-            self.spreading[txn] = end
-            return end
-        self.ended[txn] = end
+        outcome = replace(outcome, number=self.ends)
+        self._changed_ends[outcome.number] = txn
+        if outcome.unresolved:
+            self.spreading[txn] = outcome
+            return outcome
+        self.ended[txn] = outcome
         if len(self.ended) > limits.TRANSACTIONS_ENDED_PER_SHARD_MAX:
             forgotten, old = self.ended.popitem(last=False)
             self.horizon = max(self.horizon, forgotten.start)
             self._drop_row(old.number, forgotten)
-        return end
+        return outcome
 
     def _drop_row(self, number: int, txn: Txn) -> None:
         if self._changed_ends.get(number) == txn:
-            del self._changed_ends[number]  # It was never stored.
+            del self._changed_ends[number]  # The row was never stored.
         else:
             self._changed_ends[number] = None
 
-    # ---- rows -------------------------------------------------------------------------------------------------------
+    # ---- rows ----------------------------------------------------------------------------------------------
 
     def prepared_rows_due(self) -> Iterator[tuple[Txn, bytes | None]]:
-        """Votes that changed since the last call; None: ended."""
+        """Yield the row of each vote that changed since the last call. The row of a resolved one is None."""
         changed = self._changed_prepared
         self._changed_prepared = {}
         for txn in changed:
-            one = self.prepared.get(txn)
-            if one is None:
+            vote = self.prepared.get(txn)
+            if vote is None:
                 yield txn, None
             else:
                 row = replication_pb2.PreparedTransaction(
-                    command=one.command, index=one.index, matched=one.matched
+                    command=vote.command, index=vote.index, matched=vote.matched
                 )
                 yield txn, row.SerializeToString()
 
     def ended_rows_due(self) -> Iterator[tuple[int, bytes | None]]:
-        """Ends that changed since the last call, by number; None: forgotten."""
+        """Yield the number and row of each outcome that changed since the last call. None deletes the row."""
         changed = self._changed_ends
         self._changed_ends = {}
         for number, txn in changed.items():
-            end = None if txn is None else self.ended.get(txn) or self.spreading.get(txn)
-            if txn is None or end is None or end.number != number:
+            outcome = None if txn is None else self.ended.get(txn) or self.spreading.get(txn)
+            if txn is None or outcome is None or outcome.number != number:
                 yield number, None
                 continue
             row = replication_pb2.EndedTransaction(
                 transaction=id_of(txn),
-                committed=end.committed,
-                succeeded=end.succeeded,
-                committed_at=end.committed_at,
-                unresolved=end.unresolved,
+                committed=outcome.committed,
+                succeeded=outcome.succeeded,
+                committed_at=outcome.committed_at,
+                unresolved=outcome.unresolved,
                 number=number,
             )
             yield number, row.SerializeToString()
 
     def restore(self, prepared: Iterable[bytes], ended: Iterable[bytes], horizon: Hlc, ends: int) -> None:
-        """From what was stored; `ended` in the order of their numbers."""
+        """Load the table from its stored rows. `ended` must be in the order of the outcomes' numbers."""
         self.horizon = horizon
         self.ends = ends
         for row in prepared:
-            one = replication_pb2.PreparedTransaction.FromString(row)
-            held = Prepared(one.command, one.index, one.matched, one.command.ByteSize())
-            self._hold(txn_of(one.command.transaction), held, locks_of(one.command.part))
+            vote = replication_pb2.PreparedTransaction.FromString(row)
+            held = Prepared(vote.command, vote.index, vote.matched, vote.command.ByteSize())
+            self._hold(txn_of(vote.command.transaction), held, locks_of(vote.command.part))
         for row in ended:
             old = replication_pb2.EndedTransaction.FromString(row)
-            end = TxnOutcome(
+            outcome = TxnOutcome(
                 old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number
             )
-            (self.spreading if end.unresolved else self.ended)[txn_of(old.transaction)] = end
+            (self.spreading if outcome.unresolved else self.ended)[txn_of(old.transaction)] = outcome

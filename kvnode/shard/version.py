@@ -1,4 +1,4 @@
-"""A key's stored version: value or tombstone, with what later writes are compared against."""
+"""The stored version of a key, which is a value or a tombstone with its metadata, and its row encoding."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from kvnode.protocol.eventual.conflict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName, Value
 
 _HEADER_SIZE: Final = 50
-"""Flags, six numbers of eight bytes with the highest first, and the size of the origin's name."""
+"""One byte of flags, six big-endian 64-bit integers, and one byte for the length of the origin's name."""
 _TOMBSTONE: Final = 1
 _EXPIRES: Final = 2
 _LEASED: Final = 4
 
 
 class Version(Value):
-    """What the table holds for a key."""
+    """The current value or tombstone of a key, with its metadata."""
 
     __slots__ = (
         "create_revision",
@@ -48,23 +48,23 @@ class Version(Value):
         lease: int = 0,
     ) -> None:
         self.revision = revision
-        """Log index of the last write; of a transaction's over several shards: of this shard's vote."""
+        """The log index of the last write. For a cross-shard transaction, the index of this shard's vote."""
         self.create_revision = create_revision
-        """Log index of the write that created the key; of a tombstone: the deletion's."""
+        """The log index of the write that created the key. For a tombstone, the index of the delete."""
         self.version = version
-        """Writes since the key was created."""
+        """The number of writes since the key was created."""
         self.hlc = hlc
         self.strong_index = strong_index
-        """Log index of the entry that made the last strong write take effect."""
+        """The log index of the entry at which the last strong write took effect."""
         self.node = node
-        """Origin of an eventual write; empty for a strong one."""
+        """The origin node of an eventual write. Empty for a strong write."""
         self.incarnation = incarnation
         self.value = value
-        """None: a tombstone."""
+        """The value, or None for a tombstone."""
         self.expires = expires
-        """The shard's age at which it is deleted, milliseconds; 0: none."""
+        """The lease time in milliseconds at which the key expires, or 0 if it has no TTL."""
         self.lease = lease
-        """Or the lease with whose end it is."""
+        """The lease that the key is attached to, or 0."""
 
     def _fields(self) -> tuple[object, ...]:
         return (
@@ -82,12 +82,12 @@ class Version(Value):
 
     @property
     def place(self) -> Index:
-        """Log index of the entry that made the last write take effect: who had applied it had seen the version."""
+        """The log index at which the last write took effect. Replicas that applied it saw this version."""
         return max(self.revision, self.strong_index)
 
     @property
     def current(self) -> Current:
-        """What `verdict` compares against."""
+        """The fields that `resolve_conflict` compares an eventual write against."""
         return Current(Stamp(self.hlc, self.node, self.incarnation), self.revision, self.strong_index)
 
 
@@ -103,7 +103,9 @@ def encode_version(
     expires: int = 0,
     lease: int = 0,
 ) -> bytes:
-    """The table row of a `Version` with these fields: a header of 50 bytes, the origin's name, expiry or lease, the value."""
+    """Encode a version's fields as a row: a 50-byte header, the origin's name, the expiry or lease, the
+    value.
+    """
     out = BytesWriter()
     name = node.encode() if node else b""
     flags = _TOMBSTONE if value is None else _LEASED if lease else _EXPIRES if expires else 0
@@ -124,7 +126,7 @@ def encode_version(
 
 
 def row_of(v: Version) -> bytes:
-    """The same of one that is made already."""
+    """Encode a `Version` as a table row."""
     return encode_version(
         v.revision,
         v.create_revision,
@@ -140,7 +142,7 @@ def row_of(v: Version) -> bytes:
 
 
 def decode_version(row: bytes) -> Version:
-    """The reverse. Raises `Corrupt` for a row that is too short to be one."""
+    """Decode a table row. Raise `Corrupt` if it is malformed."""
     if len(row) < _HEADER_SIZE:
         raise Corrupt(f"a version of {len(row)} bytes is shorter than its header")
     flags = row[0]
@@ -149,16 +151,16 @@ def decode_version(row: bytes) -> Version:
     expires = 0
     lease = 0
     if len(row) < begin:
-        raise Corrupt(f"a version of {len(row)} bytes ends within its origin's name of {node_size} bytes")
+        raise Corrupt(f"a version of {len(row)} bytes is too short for its origin name of {node_size} bytes")
     try:
         node = row[_HEADER_SIZE:begin].decode() if node_size else ""
     except UnicodeDecodeError as error:
-        raise Corrupt(f"a version of {len(row)} bytes has an origin that is not a name") from error
+        raise Corrupt(f"a version of {len(row)} bytes has an origin name that is not valid UTF-8") from error
     if flags in (_EXPIRES, _LEASED) and len(row) >= begin + 8 and (end := _at(row, begin)):
         expires, lease = (end, 0) if flags == _EXPIRES else (0, end)
         begin += 8
     elif flags & ~_TOMBSTONE or (flags and len(row) > begin):
-        raise Corrupt(f"a version of {len(row)} bytes has flags {flags}, which fit no version")
+        raise Corrupt(f"a version of {len(row)} bytes has the invalid flags {flags}")
     value = None if flags & _TOMBSTONE else row[begin:]
     return Version(
         _at(row, 1),
@@ -179,5 +181,5 @@ def _at(row: bytes, offset: int) -> int:
 
 
 def is_tombstone(row: bytes) -> bool:
-    """Whether the row is a deletion's, without decoding it."""
+    """Return True if the row is a tombstone, without decoding it."""
     return bool(row[0] & _TOMBSTONE)

@@ -1,6 +1,7 @@
-"""Local requests that wait for something to happen to a shard, other than their own proposal.
+"""Tracks local requests that wait for a change in a shard, such as an applied index or a new leader.
 
-Owns nothing but who waits for what; a token that nobody waits for any more is forgotten, so that none pile up.
+Proposals are tracked separately, in `proposals`. A request that stops waiting must call `forget`, so that its
+waiter does not leak.
 """
 
 from __future__ import annotations
@@ -10,87 +11,95 @@ from kvnode.protocol.ready import Reply
 from kvnode.types import Index, NodeName, Term
 
 LeaderView = tuple[NodeName, Term, bool]
-"""The leader known, its term, and whether it is handing over."""
+"""The known leader, the term, and whether a leadership transfer is in progress."""
 
 
 class ShardWaiters:
-    """Tokens by what they wait for."""
+    """The waiters of one shard, grouped by the event that they wait for."""
 
     def __init__(self, applied: Index) -> None:
         self._for_applied: dict[object, Index] = {}
         self._for_change: dict[object, None] = {}
         self._for_end: dict[object, None] = {}
         self._for_leader: dict[object, None] = {}
-        self._applied_told = applied
-        self._releases_told = 0
-        self._leader_told: LeaderView = ("", 0, False)
+        self._last_applied = applied
+        self._last_releases = 0
+        self._last_view: LeaderView = ("", 0, False)
         self._closed: KvnodeError | None = None
 
     def close(self, why: KvnodeError) -> None:
-        """This node gives the shard up: who would wait from now on hears why, as an exception."""
+        """Make every later attempt to wait raise `why`, because the node is removing its replica."""
         self._closed = why
 
     def _check_open(self) -> None:
         if self._closed is not None:
             raise self._closed
 
-    def for_applied(self, index: Index, token: object) -> None:
-        """Replied with the index once it is applied."""
+    def for_applied(self, index: Index, waiter: object) -> None:
+        """Register a waiter that receives `index` once that entry is applied."""
         self._check_open()
-        self._for_applied[token] = index
+        self._for_applied[waiter] = index
 
-    def for_change(self, token: object) -> None:
-        """Replied with None once an entry is applied, or an eventual write is durably held."""
+    def for_change(self, waiter: object) -> None:
+        """Register a waiter that receives None once an entry is applied or a pending write is durable."""
         self._check_open()
-        self._for_change[token] = None
+        self._for_change[waiter] = None
 
-    def for_end(self, token: object) -> None:
-        """Replied with None once a transaction has given locks of the shard back."""
+    def for_end(self, waiter: object) -> None:
+        """Register a waiter that receives None once a transaction releases its locks in this shard."""
         self._check_open()
-        self._for_end[token] = None
+        self._for_end[waiter] = None
 
-    def for_leader(self, token: object) -> None:
-        """Replied with None when the leader changes, or a handing-over begins or ends."""
+    def for_leader(self, waiter: object) -> None:
+        """Register a waiter that receives None when the leader changes or a leadership transfer starts or
+        ends.
+        """
         self._check_open()
-        self._for_leader[token] = None
+        self._for_leader[waiter] = None
 
-    def forget(self, token: object) -> None:
-        """Nobody waits for the token any more."""
-        self._for_applied.pop(token, None)
-        self._for_change.pop(token, None)
-        self._for_end.pop(token, None)
-        self._for_leader.pop(token, None)
+    def forget(self, waiter: object) -> None:
+        """Remove a waiter whose request has stopped waiting."""
+        self._for_applied.pop(waiter, None)
+        self._for_change.pop(waiter, None)
+        self._for_end.pop(waiter, None)
+        self._for_leader.pop(waiter, None)
 
-    def released_by_state(self, applied: Index, holds_more: bool, releases: int = 0) -> list[Reply]:
-        """Who need not wait any more, now that so much is applied, locks were given back so often and, maybe, more is held."""
+    def released_by_state(self, applied: Index, has_new_pending: bool, releases: int = 0) -> list[Reply]:
+        """Remove the waiters that the given state satisfies, and return their replies.
+
+        Args:
+            applied: The applied index.
+            has_new_pending: Whether a pending eventual write has become durable since the last call.
+            releases: The current value of `TransactionTable.releases`.
+        """
         released: list[Reply] = []
-        if self._for_change and (holds_more or applied > self._applied_told):
-            released.extend(Reply(token, None) for token in self._for_change)
+        if self._for_change and (has_new_pending or applied > self._last_applied):
+            released.extend(Reply(waiter, None) for waiter in self._for_change)
             self._for_change.clear()
-        self._applied_told = applied
-        if self._for_end and releases != self._releases_told:
-            released.extend(Reply(token, None) for token in self._for_end)
+        self._last_applied = applied
+        if self._for_end and releases != self._last_releases:
+            released.extend(Reply(waiter, None) for waiter in self._for_end)
             self._for_end.clear()
-        self._releases_told = releases
+        self._last_releases = releases
         if self._for_applied:
-            for token, index in [wait for wait in self._for_applied.items() if wait[1] <= applied]:
-                del self._for_applied[token]
-                released.append(Reply(token, index))
+            for waiter, index in [wait for wait in self._for_applied.items() if wait[1] <= applied]:
+                del self._for_applied[waiter]
+                released.append(Reply(waiter, index))
         return released
 
     def released_by_leader(self, view: LeaderView) -> list[Reply]:
-        """Who need not wait any more, if this is another leader than before."""
-        if view == self._leader_told:
+        """If `view` has changed, remove the waiters for a leader change and return their replies."""
+        if view == self._last_view:
             return []
-        self._leader_told = view
-        released = [Reply(token, None) for token in self._for_leader]
+        self._last_view = view
+        released = [Reply(waiter, None) for waiter in self._for_leader]
         self._for_leader.clear()
         return released
 
     def released_by_stop(self, why: KvnodeError) -> list[Reply]:
-        """Everybody: nothing more will happen here. Whoever waits anew would wait in vain."""
+        """Remove all waiters and return replies that fail them with `why`."""
         waiting = (self._for_applied, self._for_change, self._for_end, self._for_leader)
-        released = [Reply(token, why) for tokens in waiting for token in tokens]
-        for tokens in waiting:
-            tokens.clear()
+        released = [Reply(waiter, why) for waiters in waiting for waiter in waiters]
+        for waiters in waiting:
+            waiters.clear()
         return released

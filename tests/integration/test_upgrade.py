@@ -94,7 +94,7 @@ async def _roll(cluster: Playground) -> None:
         with next_release():
             for name in ("n1", "n2"):
                 await _restart(cluster, name)
-            assert f"of level {MAX_SUPPORTED + 1} now" in await _finish(cluster)
+            assert f"version is now {MAX_SUPPORTED + 1}" in await _finish(cluster)
             for name in cluster.names:
                 await _restart(cluster, name)
         await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")

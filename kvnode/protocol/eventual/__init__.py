@@ -1,1 +1,4 @@
-"""Eventual writes: accepted by one replica, held by all, then given a place in the shard's log (docs/protocols/eventual.md)."""
+"""Eventual writes, which one replica accepts and the leader later sequences into the shard's log.
+
+See docs/protocols/eventual.md.
+"""

@@ -1,7 +1,7 @@
-"""Whether an eventual write takes effect at its place in the log. One pure function, the same on every replica.
+"""Conflict resolution for eventual writes: decides whether a write takes effect or is superseded.
 
-The same function decides what a replica shows of the writes it holds, so that a tentative value is what would be applied
-if nothing else came first.
+The decision is a pure function, so all replicas agree. Reads use the same function for pending writes, so a
+tentative value is the one that would be applied if no other write came first.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ NOT_A_NUMBER = kv_pb2.SUPERSEDED_REASON_NOT_A_NUMBER
 
 
 class Stamp:
-    """Order of eventual writes to one key: last writer wins by (HLC, origin)."""
+    """The last-writer-wins order of writes to one key: by HLC timestamp, then by origin."""
 
     def __init__(self, hlc: Hlc, node: NodeName, incarnation: int) -> None:
         self.hlc = hlc
@@ -26,40 +26,45 @@ class Stamp:
         self.incarnation = incarnation
 
     def is_before(self, other: Stamp) -> bool:
-        """In that order."""
+        """Return True if this stamp is ordered before `other`."""
         if self.hlc != other.hlc:
             return self.hlc < other.hlc
         return (self.node, self.incarnation) < (other.node, other.incarnation)
 
 
 class Current:
-    """What the verdict needs to know of a key's present version, a tombstone's too."""
+    """The fields of a key's current version or tombstone that conflict resolution needs."""
 
     def __init__(self, stamp: Stamp, revision: Index, strong_index: Index) -> None:
         self.stamp = stamp
         self.revision = revision
         self.strong_index = strong_index
-        """The last: log index of the key's last strong write. One whose deletion was collected was written at the horizon."""
+        """The log index of the key's last strong write, or the GC threshold if no earlier version was stored.
+        """
 
 
 class Superseded(NamedTuple):
-    """The write takes no effect."""
+    """The reason why an eventual write has no effect."""
 
     reason: kv_pb2.SupersededReason
     by: Index
-    """Log index of what won; 0 where that is not remembered."""
+    """The log index of the winning write, or 0 if it is no longer known."""
 
 
 def resolve_conflict(stamp: Stamp, base: Index, current: Current | None, horizon: Index) -> Superseded | None:
-    """None: the write takes effect (docs/protocols/eventual.md).
+    """Return why an eventual write is superseded, or None if it takes effect (docs/protocols/eventual.md).
 
-    `base` is the log index that the accepting replica had applied, `horizon` the index up to which deletions are forgotten.
+    Args:
+        stamp: The write's timestamp and origin.
+        base: The applied index of the accepting replica when it accepted the write.
+        current: The key's stored version, if it has one.
+        horizon: The GC threshold, up to which tombstones have been collected.
     """
     if current is None:
         return Superseded(HORIZON, 0) if base < horizon else None
     if current.strong_index > base:
-        # (A transaction's write over several shards has the revision of its vote. A strong write that an eventual one has
-        # replaced since is known by its place only.)
+        # Report the strong write's revision, which for a cross-shard transaction is the index of its vote. If
+        # an eventual write has replaced it since, only the index at which it took effect is known.
         return Superseded(STRONG_WRITE, current.strong_index if current.stamp.node else current.revision)
     if stamp.is_before(current.stamp):
         return Superseded(LATER_WRITE, current.revision)

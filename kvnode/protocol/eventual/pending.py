@@ -1,11 +1,15 @@
-"""The eventual writes that one replica of a shard holds and that have no place in the log yet.
+"""A replica's pending eventual writes: those that it holds and has not yet applied from the log.
 
-Owns acceptance (numbering the replica's own writes), what other replicas sent, what each peer is known to hold, and which
-writes the leader puts into the log next. Never decides whether a write takes effect: that is `verdict`, at apply.
+This module numbers the replica's own writes, stores those of its peers, tracks what each peer holds, and
+chooses the writes that the leader sequences next. `resolve_conflict` decides at apply time whether a write
+takes effect.
 
-Invariants: of one origin, everything up to `held` is either here or has a place in the log; a write is dropped only when
-the *local* apply of its log entry says so (docs/protocols/eventual.md); the leader proposes one origin's writes in order and
-without gaps, so that a watermark is enough to apply each exactly once (invariant 9).
+Invariants:
+
+- Every write of an origin up to `held` is either pending here or sequenced in the log.
+- A write is dropped only when this replica applies its log entry (docs/protocols/eventual.md).
+- The leader proposes each origin's writes in order and without gaps, so one watermark per origin is enough to
+  apply each write exactly once (invariant 9).
 """
 
 from __future__ import annotations
@@ -22,10 +26,10 @@ from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 _SEQUENCE: Final = attrgetter("sequence")
 UNLIMITED: Final = 1 << 60
-"""A number of bytes that no writes reach."""
+"""A byte budget that is never exhausted."""
 
 
-class _Held:
+class _PendingWrite:
     __slots__ = ("offset_bytes", "sequence", "since", "write")
 
     def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
@@ -37,31 +41,37 @@ class _Held:
 
 
 class _Queue:
-    """One origin's held writes, oldest first."""
+    """The pending writes of one origin, oldest first."""
 
     def __init__(self) -> None:
         self.held = 0
-        """Everything up to this sequence is held here, or has a place in the log, maybe only by a peer's word."""
+        """Every write up to this sequence number is pending here or sequenced, possibly only by a peer's
+        report.
+        """
         self.proven = 0
-        """The same without anybody's word: held here, or applied here. What peers may count on."""
+        """Every write up to this sequence number is pending or applied here. Peers may rely on this."""
         self.durable = 0
-        """The same, on this node's disk."""
+        """Every write up to this sequence number is on this node's disk or sequenced."""
         self.proposed = 0
-        """Leader: everything up to this has been put into the log in this term."""
-        self.writes: list[_Held] = []
+        """On the leader, every write up to this sequence number has been proposed in this term or applied."""
+        self.writes: list[_PendingWrite] = []
         self.total_bytes = 0
         """The size of all writes that the queue has ever held."""
 
-    def behind(self, sequence: int) -> int:
-        """Where in `writes` the first one above `sequence` is."""
+    def offset_after(self, sequence: int) -> int:
+        """Return the offset in `writes` of the first write with a higher sequence number."""
         return bisect_right(self.writes, sequence, key=_SEQUENCE)
 
 
 class PendingWrites:
-    """All held writes of a shard, by origin and by key."""
+    """All pending writes of one replica, indexed by origin and by key."""
 
     def __init__(self, shard: Shard, me: Origin, held_max: int, handoff_after: Seconds) -> None:
-        """`held_max` writes at most; others' writes are passed on after `handoff_after` without a place in the log."""
+        """Create an empty set of at most `held_max` writes.
+
+        Other nodes' writes are forwarded to the peers after they have been pending for `handoff_after`
+        seconds.
+        """
         self.shard = shard
         self.me = me
         self.held_max = held_max
@@ -70,15 +80,20 @@ class PendingWrites:
         self._by_key: dict[bytes, list[Write]] = {}
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
         self.size = 0
-        self._turn = 0
+        self._first_origin = 0
         self.numbered = 0
-        """The last sequence that this life has given, maybe by a former replica: the next only once that one is `held`."""
+        """The last sequence number that this incarnation assigned, possibly through an earlier replica of the
+        shard.
+
+        A new write may be accepted only once `held` has reached this number.
+        """
         self.ack_wanted = 0
-        """A caller waits until several replicas hold this node's own writes up to this sequence."""
+        """The highest own sequence number for which a client awaits acknowledgements from several replicas.
+        """
 
     @property
     def is_full(self) -> bool:
-        """Whether no further write can be held."""
+        """True if no further write can be stored."""
         return self.size >= self.held_max
 
     def accept(
@@ -91,7 +106,7 @@ class PendingWrites:
         traceparent: str = "",
         ttl: Ttl = NO_TTL,
     ) -> Write:
-        """Numbers a write of this replica's own clients and holds it."""
+        """Assign the next sequence number to a local client's write and store it."""
         queue = self._queue(self.me)
         self.numbered = queue.held + 1
         write = Write(self.me, self.numbered, hlc, base, key, change, traceparent, ttl.ttl_ms, ttl.keep)
@@ -106,10 +121,10 @@ class PendingWrites:
         room_bytes: int = UNLIMITED,
         may_exceed: bool = False,
     ) -> list[Write]:
-        """Holds what is new of a peer's batch and answers it, for the disk. A gap, or a full replica, ends it early.
+        """Store the new writes of a peer's batch and return them for persisting. Stop at a gap or when full.
 
-        `sequenced` is this replica's own watermark for the origin: what has a place in the log is not held again.
-        The writes must fit into `room_bytes`, except for the last one if `may_exceed` is set.
+        `sequenced` is this replica's watermark for the origin, and sequenced writes are not stored again. The
+        writes must fit into `room_bytes`, except for the last one if `may_exceed` is set.
         """
         queue = self._queue(Origin(batch.node, batch.incarnation))
         self._prove(queue, sequenced)
@@ -131,11 +146,11 @@ class PendingWrites:
         return new
 
     def restore(self, write: Write, sequenced: int, now: Seconds) -> None:
-        """Holds a write that was found on disk, unless it has its place in the log."""
+        """Store a write that was found on disk at startup, unless it is already sequenced."""
         queue = self._queue(write.origin)
         queue.held = max(queue.held, sequenced)
         queue.proven = max(queue.proven, sequenced)
-        # (Writes come in each origin's order: see `Replica.restore_held`.)
+        # `Replica.restore_pending` passes each origin's writes in order.
         if write.sequence > queue.held:
             self._hold(queue, write, now)
         queue.durable = queue.held
@@ -147,7 +162,7 @@ class PendingWrites:
         return queue
 
     def _hold(self, queue: _Queue, write: Write, now: Seconds) -> None:
-        held = _Held(now, write, queue.total_bytes)
+        held = _PendingWrite(now, write, queue.total_bytes)
         queue.total_bytes += write.size_bytes
         if queue.proven + 1 == held.sequence:
             queue.proven = held.sequence
@@ -157,7 +172,7 @@ class PendingWrites:
         self.size += 1
 
     def _prove(self, queue: _Queue, applied: int) -> None:
-        """The origin's writes up to `applied` are applied here; what is held without a gap behind them is proven too."""
+        """Advance `proven` to `applied`, and then over the pending writes that follow without a gap."""
         queue.proven = max(queue.proven, applied)
         if queue.writes and queue.writes[0].sequence == queue.proven + 1:
             for write in queue.writes:
@@ -166,35 +181,37 @@ class PendingWrites:
                 queue.proven = write.sequence
 
     def on_durable(self, origin: Origin, sequence: int) -> None:
-        """Everything of the origin up to `sequence` is on this node's disk."""
+        """Record that the origin's writes up to `sequence` are on this node's disk."""
         queue = self._queue(origin)
         queue.durable = max(queue.durable, sequence)
 
     def shown(self, origin: Origin) -> int:
-        """Everything of the origin up to this is in what this replica shows: durably held, or applied."""
+        """Return the sequence number up to which the origin's writes are visible: durable or applied here."""
         queue = self._queues.get(origin)
         return min(queue.proven, queue.durable) if queue else 0
 
     def held(self, origin: Origin) -> int:
-        """Everything of the origin up to this is held or applied here."""
+        """Return the sequence number up to which the origin's writes are pending or applied here."""
         queue = self._queues.get(origin)
         return queue.proven if queue else 0
 
     def on_sequenced(self, origin: Origin, sequence: int) -> None:
-        """The local state machine applied the origin's writes up to `sequence`: they are history now. `EVERYTHING`: so are
-        those of its earlier lives, and nothing needs to be known of them any more."""
+        """Drop the origin's writes up to `sequence`, which the local state machine has applied.
+
+        `EVERYTHING` retires the origin and the earlier incarnations of its node, and drops all their state.
+        """
         if sequence == EVERYTHING:
             self._retire(origin)
             return
         queue = self._queue(origin)
-        placed = queue.behind(sequence)
-        for held in queue.writes[:placed]:
+        count = queue.offset_after(sequence)
+        for held in queue.writes[:count]:
             same_key = self._by_key[held.write.key]
             same_key.remove(held.write)
             if not same_key:
                 del self._by_key[held.write.key]
-        del queue.writes[:placed]
-        self.size -= placed
+        del queue.writes[:count]
+        self.size -= count
         queue.held = max(queue.held, sequence)
         queue.durable = max(queue.durable, sequence)
         queue.proposed = max(queue.proposed, sequence)
@@ -211,51 +228,58 @@ class PendingWrites:
             del self._peer_holds[peer, origin]
 
     def held_at_key(self, key: bytes) -> list[Write]:
-        """Held writes to one key, those not durable yet too."""
+        """Return the pending writes of a key, including those that are not yet durable."""
         return self._by_key.get(key, [])
 
     def at_key(self, key: bytes) -> list[Write]:
-        """Held writes to one key that may be shown: a write that this node could still forget must be seen by nobody."""
+        """Return the durable pending writes of a key.
+
+        Readers must not see a write that a crash could still lose.
+        """
         held = self._by_key.get(key)
         return [w for w in held if w.sequence <= self._queues[w.origin].durable] if held else []
 
     def keys_held(self) -> Iterator[bytes]:
-        """Keys that have held writes, in no useful order."""
+        """Return the keys that have pending writes, in arbitrary order."""
         return iter(self._by_key)
 
     def writes(self) -> Iterator[Write]:
-        """All held writes, each origin's in order."""
+        """Yield all pending writes, each origin's in order."""
         for queue in self._queues.values():
             for held in queue.writes:
                 yield held.write
 
     def size_bytes_after(self, sequences: dict[Origin, int]) -> int:
-        """Return the size of the held writes above each origin's given sequence."""
+        """Return the size of the pending writes above each origin's given sequence number."""
         size_bytes = 0
         for origin, queue in self._queues.items():
-            first = queue.behind(sequences.get(origin, 0))
+            first = queue.offset_after(sequences.get(origin, 0))
             if first < len(queue.writes):
                 size_bytes += queue.total_bytes - queue.writes[first].offset_bytes
         return size_bytes
 
     @property
     def has_own_writes(self) -> bool:
-        """Whether a write that this node accepted, in any incarnation, is still held."""
+        """True if a write that this node accepted, in any incarnation, is still pending."""
         return any(
             origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items()
         )
 
-    def shown_after(self, told: dict[Origin, int]) -> list[Write]:
-        """The held writes that may be shown, behind these sequences; each origin's in order."""
+    def shown_after(self, sequences: dict[Origin, int]) -> list[Write]:
+        """Return the visible pending writes above each origin's given sequence number, each origin's in
+        order.
+        """
         found: list[Write] = []
         for origin, queue in self._queues.items():
-            known = told.get(origin, 0)
+            known = sequences.get(origin, 0)
             shown = self.shown(origin)
-            found += [held.write for held in queue.writes[queue.behind(known) : queue.behind(shown)]]
+            found += [
+                held.write for held in queue.writes[queue.offset_after(known) : queue.offset_after(shown)]
+            ]
         return found
 
     def positions(self) -> dict[Origin, int]:
-        """Of each origin with held writes the last one that may be shown: who saw all of them saw these."""
+        """Return the sequence number of the last visible write of each origin that has pending writes."""
         return {
             origin: min(queue.writes[-1].sequence, queue.durable)
             for origin, queue in self._queues.items()
@@ -263,7 +287,7 @@ class PendingWrites:
         }
 
     def own_floor(self, applied: Index) -> Index:
-        """No write that this node accepted, in any incarnation, and that still waits has a base below this."""
+        """Return the lowest base index of this node's own pending writes, or `applied` if there are none."""
         bases = [
             q.writes[0].write.base
             for origin, q in self._queues.items()
@@ -272,23 +296,25 @@ class PendingWrites:
         return min(bases) if bases else applied
 
     def unplaced_life(self) -> int:
-        """Everything that this node accepted in lives before this one has a place in the log."""
+        """Return this node's oldest incarnation with pending writes, or the current one if there are none."""
         waiting = [
             o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes
         ]
         return min(waiting) if waiting else self.me.incarnation
 
-    # ---- to peers ---------------------------------------------------------------------------------------------------
+    # ---- to peers ------------------------------------------------------------------------------------------
 
     def batches_for(
         self, peer: NodeName, leader: NodeName, writes_max: int, size_bytes_max: int, now: Seconds
     ) -> list[replication_pb2.EventualBatch]:
-        """What the peer may lack. This node's own durable writes leave for the leader at once, and for everybody where there is
-        no `leader` (""), or somebody waits for that; else they come to the others with their place in the log. That may take
-        `handoff_after`, but only a tenth of it while the leader does not say that it holds them. Others' writes are passed on
-        when they have waited for `handoff_after`.
+        """Return batches of the writes that `peer` may lack.
 
-        At most `writes_max` writes; the last one may go beyond `size_bytes_max`.
+        This node's own durable writes go to the leader at once. They go to every peer at once if `leader` is
+        empty or a client awaits acknowledgements. Otherwise the other peers normally receive them through the
+        log, so they are sent only after `handoff_after`, or after a tenth of that if the leader has not
+        confirmed them. Other nodes' writes are forwarded after `handoff_after`.
+
+        The batches hold at most `writes_max` writes. The last write may exceed `size_bytes_max`.
         """
         batches = []
         for origin, queue in self._queues.items():
@@ -328,7 +354,7 @@ class PendingWrites:
                 sequenced=queue.writes[0].sequence - 1,
             )
             if known is not None or not relayed:
-                for at in range(queue.behind(known or 0), queue.behind(queue.durable)):
+                for at in range(queue.offset_after(known or 0), queue.offset_after(queue.durable)):
                     write = queue.writes[at].write
                     batch.writes.add().MergeFromString(write.encode())
                     writes_max = writes_max - 1
@@ -341,18 +367,20 @@ class PendingWrites:
         return batches
 
     def on_peer_holds(self, peer: NodeName, origin: Origin, held: int) -> bool:
-        """A peer said what it holds; its word counts, also when it is less than before (it may have lost its disk). Answers
-        whether it holds more."""
+        """Record how far a peer holds an origin's writes, and return True if that has increased.
+
+        A lower value replaces a higher one, because the peer may have lost its disk.
+        """
         known = self._peer_holds.get((peer, origin), -1)
         self._peer_holds[peer, origin] = held
         return held > known
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
-        """Forget what removed members held, so that their copies no longer count towards `acks`."""
+        """Forget what removed members held, so that they no longer count towards `acks`."""
         self._peer_holds = {key: held for key, held in self._peer_holds.items() if key[0] in peers}
 
     def is_covered_by(self, peer: NodeName) -> bool:
-        """Whether the peer is known to hold everything that is held here. (Its own writes it has had first.)"""
+        """Return True if the peer is known to hold every pending write. Its own writes are not checked."""
         return all(
             self._peer_holds.get((peer, origin), -1) >= queue.writes[-1].sequence
             for origin, queue in self._queues.items()
@@ -360,14 +388,14 @@ class PendingWrites:
         )
 
     def replicas_holding(self, sequence: int) -> int:
-        """How many replicas hold this node's own write `sequence` durably, this one included once it does."""
+        """Return how many replicas, including this one, durably hold this node's write `sequence`."""
         peers = sum(
             1 for (_, origin), held in self._peer_holds.items() if origin == self.me and held >= sequence
         )
         return peers + (self._queue(self.me).durable >= sequence)
 
     def relay_deadline(self, now: Seconds) -> Seconds | None:
-        """When the oldest write may have waited for long enough to be passed on to everybody; None without any."""
+        """Return the earliest time at which a pending write may be due for handoff, if there is any."""
         waiting = [
             queue.writes[0].since
             + (self.handoff_after if origin.node != self.me.node else self.handoff_after / 10)
@@ -376,16 +404,16 @@ class PendingWrites:
         ]
         return max(min(waiting), now) if waiting else None
 
-    # ---- the leader -------------------------------------------------------------------------------------------------
+    # ---- the leader ----------------------------------------------------------------------------------------
 
     def on_become_leader(self) -> None:
-        """Starts from what the log holds: call when every entry of earlier terms has been applied."""
+        """Reset what counts as proposed. Call this once every entry of earlier terms has been applied."""
         for queue in self._queues.values():
             queue.proposed = 0
 
     @property
     def wants_places(self) -> bool:
-        """Whether writes are held that were not put into the log in this term."""
+        """True if some pending write has not been proposed in this term."""
         return any(
             queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values()
         )
@@ -393,22 +421,23 @@ class PendingWrites:
     def next_to_sequence(
         self, sequenced: Watermarks, writes_max: int, size_bytes_max: int, room_bytes: int = UNLIMITED
     ) -> list[Write]:
-        """The next writes for the log, each origin's in order without gaps.
+        """Choose the writes for the next log entry, each origin's in order and without gaps.
 
-        An entry writes a key at most once, so that a revision names one value of a key (invariant 30).
-        Once `room_bytes` are used up, only deletes are chosen, and the rest of an origin's writes wait behind its next put.
+        An entry writes a key at most once, so that a revision identifies one value of a key (invariant 30).
+        Once `room_bytes` is used up, only deletes are chosen, and each origin stops at its next write that
+        needs space.
         """
         chosen: list[Write] = []
         keys: dict[bytes, None] = {}
         size = 0
-        # Another origin comes first each time: one that always fills the entry must not starve the others.
+        # Rotate the first origin, so that an origin that always fills the entry cannot starve the others.
         origins = list(self._queues)
-        begin = self._turn % max(1, len(origins))
-        self._turn = begin + 1
+        begin = self._first_origin % max(1, len(origins))
+        self._first_origin = begin + 1
         for origin in origins[begin:] + origins[:begin]:
             queue = self._queues[origin]
             queue.proposed = max(queue.proposed, sequenced[origin])
-            for at in range(queue.behind(queue.proposed), len(queue.writes)):
+            for at in range(queue.offset_after(queue.proposed), len(queue.writes)):
                 write = queue.writes[at].write
                 if write.sequence != queue.proposed + 1 or write.key in keys:
                     break

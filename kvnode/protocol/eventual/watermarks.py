@@ -1,8 +1,8 @@
-"""How many eventual writes of each life of a node have a place in the log: what tells a write from one that came before.
+"""Per-origin watermarks of sequenced eventual writes, which detect duplicates.
 
-A life is one start of a node, and numbers its writes from one. Once everything that a life accepted has its place, `retire`
-forgets the life's number: whatever still comes from it came before (invariant 9). So there is an entry for each node, and not
-for each start of each node.
+An origin is one incarnation of a node, and numbers its writes from 1. Once all writes of an incarnation are
+sequenced, `retire` drops its watermark, and any further write from it is a duplicate (invariant 9). The state
+therefore grows with the number of nodes and not with the number of restarts.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from typing import Final
 from kvnode.types import NodeName, Origin
 
 EVERYTHING: Final = 1 << 62
-"""The watermark of a retired life: no life has that many writes."""
+"""The watermark of a retired incarnation, which is higher than any sequence number."""
 _ENTRY: Final = struct.Struct(">QQB")
-"""Watermark, incarnation, length of the node's name, which follows."""
+"""The watermark, the incarnation, and the length of the node name that follows."""
 
 
 class Watermarks:
-    """Of one shard, as of an index of its log."""
+    """The watermarks of one shard as of its applied index."""
 
     def __init__(self) -> None:
         self._latest: dict[Origin, int] = {}
         self._retired: dict[NodeName, int] = {}
-        """Of each node the last life that is retired, and with it all before."""
+        """The last retired incarnation of each node. All earlier ones are retired too."""
 
     def __getitem__(self, origin: Origin) -> int:
-        """The origin's writes up to this have a place."""
+        """Return the sequence number up to which the origin's writes are sequenced."""
         if origin.incarnation <= self._retired.get(origin.node, -1):
             return EVERYTHING
         return self._latest.get(origin, 0)
@@ -37,25 +37,25 @@ class Watermarks:
         self._latest[origin] = sequence
 
     def items(self) -> Iterator[tuple[Origin, int]]:
-        """Each life that has an entry; for a retired one all before it go without saying."""
+        """Yield each origin with its watermark. Only the last retired incarnation of a node is included."""
         for node, incarnation in self._retired.items():
             yield Origin(node, incarnation), EVERYTHING
         yield from self._latest.items()
 
     def has_before(self, origin: Origin) -> bool:
-        """Whether earlier lives of that node have entries of their own."""
+        """Return True if an earlier incarnation of the origin's node still has its own watermark."""
         return any(
             known.node == origin.node and known.incarnation < origin.incarnation for known in self._latest
         )
 
     def retire(self, last: Origin) -> None:
-        """Everything that this life of the node, or one before it, ever accepted has a place in the log. Answers `last`."""
+        """Retire `last` and the earlier incarnations of its node, all of whose writes are sequenced."""
         for origin in [o for o in self._latest if o.node == last.node and o.incarnation <= last.incarnation]:
             del self._latest[origin]
         self._retired[last.node] = max(last.incarnation, self._retired.get(last.node, 0))
 
     def encode(self) -> bytes:
-        """As stored behind the fields of a shard's position."""
+        """Encode the watermarks for the end of the shard's META row."""
         entries = ((sequence, origin.incarnation, origin.node.encode()) for origin, sequence in self.items())
         return b"".join(
             _ENTRY.pack(sequence, incarnation, len(name)) + name for sequence, incarnation, name in entries
@@ -63,11 +63,11 @@ class Watermarks:
 
 
 def decode_watermarks(data: bytes) -> Watermarks:
-    """What `Watermarks.encode` made. Raises `ValueError` or `struct.error`."""
+    """Decode the output of `Watermarks.encode`. Raise `ValueError` or `struct.error` if it is malformed."""
     found = Watermarks()
     for origin, sequence in _entries(data):
         if found[origin]:
-            raise ValueError(f"{origin} comes twice")
+            raise ValueError(f"duplicate watermark for {origin}")
         if sequence == EVERYTHING:
             found.retire(origin)
         else:
@@ -82,6 +82,6 @@ def _entries(data: bytes) -> Iterable[tuple[Origin, int]]:
         position += _ENTRY.size
         name = data[position : position + size]
         if len(name) < size:
-            raise ValueError(f"an origin's name of {size} bytes ends after {len(name)}")
+            raise ValueError(f"the origin's name is truncated: {len(name)} of {size} bytes")
         yield Origin(name.decode(), incarnation), sequence
         position += size

@@ -1,7 +1,7 @@
-"""An eventual write in memory, and the entry that gives some their places.
+"""The in-memory form of an eventual write, and fast codecs for it and for the entry that sequences it.
 
-Each replica asks each write for each field, which is slow of the library's messages (ADR 20). Invariant, as in `plain`: bytes
-mean here what they mean to the library, which reads and makes all that are unusual.
+Every replica reads every field of every write, which is slow with protobuf messages (ADR 20). As in
+`codec.kv`, the codecs agree with the protobuf library on every input, and leave unusual messages to it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ NO_TTL: Final = Ttl()
 
 
 class Write(Value):
-    """As `replication_pb2.EventualWrite`."""
+    """An eventual write, with the fields of `replication_pb2.EventualWrite`."""
 
     def __init__(
         self,
@@ -69,26 +69,29 @@ class Write(Value):
 
     @property
     def adds(self) -> bool:
-        """Whether it is an increment."""
+        """True if the write is an increment."""
         return isinstance(self.change, int)
 
     @property
     def value(self) -> bytes:
-        """Empty unless it is a put."""
+        """The value of a put. Empty for other writes."""
         return self.change if isinstance(self.change, bytes) else b""
 
     @property
     def size_bytes(self) -> int:
-        """About what it adds to a message."""
+        """The approximate encoded size."""
         return len(self.key) + len(self.value) + 64
 
     @property
     def growth_bytes(self) -> int:
-        """The space that it needs. A delete needs none, so that a full store can be emptied (invariant 31)."""
+        """The disk space that the write needs.
+
+        A delete needs none, so a full store can be emptied (invariant 31).
+        """
         return 0 if self.change is None else self.size_bytes
 
     def encode(self) -> bytes:
-        """For the disk and for peers."""
+        """Encode the write as an `EventualWrite`, for the disk and for peers."""
         out = BytesWriter()
         change = self.change
         protobuf.write_bytes(out, 1, self.origin.node.encode())
@@ -111,7 +114,7 @@ class Write(Value):
 
 
 def write_of(message: replication_pb2.EventualWrite) -> Write:
-    """The same, holding on to nothing of the message."""
+    """Convert a protobuf message into a `Write` that keeps no reference to it."""
     change = (
         message.increment if message.HasField("increment") else None if message.deletion else message.value
     )
@@ -131,7 +134,7 @@ def write_of(message: replication_pb2.EventualWrite) -> Write:
 
 
 def decode_write(data: bytes) -> Write:
-    """Raises `DecodeError`."""
+    """Decode an `EventualWrite`. Raise `DecodeError` if it is malformed."""
     reader = protobuf.Reader(data)
     node = reader.blob(1)
     incarnation = reader.number(2)
@@ -147,7 +150,7 @@ def decode_write(data: bytes) -> Write:
 
 
 class Sequencing:
-    """A `Command` with a `sequence`."""
+    """A decoded `Command` that sequences eventual writes."""
 
     def __init__(self, hlc: Hlc, writes: list[Write], age_ms: int) -> None:
         self.hlc = hlc
@@ -155,7 +158,7 @@ class Sequencing:
         self.age_ms = age_ms
 
     def encode(self) -> bytes:
-        """The entry."""
+        """Encode the command as the data of a log entry."""
         out = BytesWriter()
         operation = BytesWriter()
         for write in self.writes:
@@ -167,7 +170,7 @@ class Sequencing:
 
 
 def decode_sequencing(data: bytes) -> Sequencing | None:
-    """Of an entry; None: ask the library. Raises `DecodeError`."""
+    """Decode a log entry's data, or return None if it needs the protobuf library. May raise `DecodeError`."""
     reader = protobuf.Reader(data)
     hlc = reader.fixed(1)
     operation = reader.nested(5)

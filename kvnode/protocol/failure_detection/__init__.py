@@ -1,4 +1,4 @@
-"""Who is alive: phi-accrual over heartbeats, confirmed by indirect probes. See docs/protocols/failure_detection.md."""
+"""Phi-accrual failure detection, confirmed by indirect probes (docs/protocols/failure_detection.md)."""
 
 from kvnode.protocol.failure_detection.actions import Actions, MemberView, Phase, SuspicionChange, Transition
 from kvnode.protocol.failure_detection.detector import FailureDetector

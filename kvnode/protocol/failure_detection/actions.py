@@ -1,7 +1,4 @@
-"""What the failure detector tells its driver, and how it shows a member.
-
-Owns words only: no rule lives here.
-"""
+"""The output types of the failure detector: actions for its driver, and views of members."""
 
 from __future__ import annotations
 
@@ -13,19 +10,19 @@ from kvnode.types import NodeName, Seconds
 
 
 class Phase(enum.Enum):
-    """What this node thinks of a peer; the public `NodeState` follows from it."""
+    """The detector's internal state for a peer, from which the public `NodeState` is derived."""
 
     TRUSTED = "trusted"
     SUSPECTED = "suspected"
-    """A round of probes is open, or went unanswered."""
+    """A round of indirect probes is in progress or got no response."""
     VOUCHED = "vouched"
-    """Silent here, but a helper reached it: not failed, asked about again later."""
+    """The peer is silent here, but a helper reached it. It is probed again later."""
     FAILED = "failed"
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """A node changed state. To be recorded durably: the availability report is made of these."""
+    """A change of a node's state. It is recorded durably for the availability report."""
 
     node: NodeName
     from_state: NodeState
@@ -33,14 +30,14 @@ class Transition:
     why: str
     incarnation: int
     at: Seconds | None = None
-    """When it was noticed, monotonic seconds; None: that was not said."""
+    """The monotonic time in seconds at which the change was noticed, if known."""
     silent_ms: int = 0
-    """To FAILED: how long it had been silent, without the time in which the observer itself stood still."""
+    """For a change to FAILED, how long the node had been silent, excluding the observer's own stalls."""
 
 
 @dataclass(frozen=True, slots=True)
 class SuspicionChange:
-    """`suspected(node)` changed. For logs, routes and `Gossip.report_suspicion`; not a change of state."""
+    """A change of `suspected(node)`, for logging, routing and gossip. The public state is unaffected."""
 
     node: NodeName
     suspected: bool
@@ -49,27 +46,31 @@ class SuspicionChange:
 
 @dataclass(frozen=True, slots=True)
 class Actions:
-    """What the driver does now. Nothing of it must reach the disk before anything else."""
+    """The work that the driver must do now. None of it has to wait for a disk write."""
 
     probe: tuple[tuple[NodeName, NodeName], ...] = ()
-    """(helper, target): send ProbeRequest(target) to the helper with a deadline of 1.5 * probe_timeout_ms; call
-    `on_probe_result` with its answer, or not at all if there is none."""
+    """The (helper, target) pairs to probe.
+
+    Send `ProbeRequest(target)` to the helper with a deadline of 1.5 * `probe_timeout_ms`. Call
+    `on_probe_result` only if it responds.
+    """
     transitions: tuple[Transition, ...] = ()
     suspicions: tuple[SuspicionChange, ...] = ()
     deadline: Seconds | None = None
-    """Call `step` no later than this (monotonic seconds); being late counts as a stall of this node."""
+    """The monotonic time by which `step` must be called. A late call counts as a stall of this node."""
 
 
 @dataclass(frozen=True, slots=True)
 class MemberView:
-    """One node as this one sees it: what `Cluster.Members` reports."""
+    """This node's view of a member, as reported by `Cluster.Members`."""
 
     node: NodeName
     state: NodeState
     incarnation: int
     phi: float
     last_heard: Seconds | None
-    """Monotonic seconds; None: never, or this node itself."""
+    """The monotonic time of the last contact in seconds, or None if there was none or this is the local node.
+    """
     suspected: bool
     healthy: bool
     why: str

@@ -1,9 +1,8 @@
-"""One round of indirect probes: what others say about a suspect.
+"""One round of indirect probes of a suspected node: the helpers, their responses and the verdict.
 
-Owns whom we asked, what they answered, and the verdict. Never sends, and never marks a node FAILED: detector.py does.
-
-SWIM (Das, Gupta, Motivala, DSN 2002, section 3.1): before a silent member is given up, others try it, so that one bad
-link between two healthy nodes does not look like a death.
+Before a silent member is declared failed, other members try to reach it, so that one bad link between two
+healthy nodes does not look like a crash (SWIM: Das, Gupta and Motivala, DSN 2002, section 3.1). The detector
+acts on the verdict.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from kvnode.types import NodeName, Seconds
 
 
 class Verdict(enum.Enum):
-    """What a round says so far."""
+    """The current result of a round of probes."""
 
     PENDING = "pending"
     ALIVE = "alive"
-    """Somebody reached the suspect."""
+    """At least one helper reached the suspect."""
     DEAD = "dead"
-    """All who answered could not reach it, and somebody answered."""
+    """At least one helper responded, and none reached the suspect."""
     UNANSWERED = "unanswered"
-    """Nobody could be asked, or nobody answered in time."""
+    """There were no helpers, or none responded in time."""
 
 
 class Confirmation:
-    """A round about one suspect, open until `until` (monotonic seconds)."""
+    """A round of probes of one suspect, which is open until the monotonic time `until`."""
 
     def __init__(self, asked: Sequence[NodeName], until: Seconds) -> None:
         self.asked = tuple(asked)
@@ -36,12 +35,12 @@ class Confirmation:
         self._answers: dict[NodeName, bool] = {}
 
     def on_answer(self, helper: NodeName, alive: bool) -> None:
-        """Counts a helper's first answer; one who was not asked has no say."""
+        """Record a helper's first response. Ignore nodes that were not asked."""
         if helper in self.asked:
             self._answers.setdefault(helper, alive)
 
     def verdict(self, now: Seconds) -> Verdict:
-        """One helper who reached the suspect outweighs all who did not: death cannot be seen from one place."""
+        """Return the verdict. One successful probe outweighs all failed ones, since links can be bad."""
         if any(self._answers.values()):
             return Verdict.ALIVE
         if len(self._answers) < len(self.asked) and now < self.until:
@@ -49,10 +48,10 @@ class Confirmation:
         return Verdict.DEAD if self._answers else Verdict.UNANSWERED
 
     def said(self, alive: bool) -> str:
-        """Who answered so, in the order asked, for people: "n2, n3"."""
+        """Return the helpers that reported `alive`, as text such as "n2, n3"."""
         return ", ".join(helper for helper in self.asked if self._answers.get(helper) is alive)
 
 
 def choose_helpers(candidates: Sequence[NodeName], count: int, rng: Random) -> tuple[NodeName, ...]:
-    """At most `count` of `candidates` (a sequence in a fixed order, so that equal seeds choose alike)."""
+    """Choose up to `count` candidates at random. Their order must be fixed, for reproducibility."""
     return tuple(rng.sample(candidates, min(count, len(candidates))))

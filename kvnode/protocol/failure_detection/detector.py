@@ -1,19 +1,18 @@
-"""The failure detector of one node: what it thinks of every other node of the cluster, and why.
+"""The failure detector, which tracks the state of every peer from heartbeats and indirect probes.
 
-Like a colleague who knows how often you usually answer: silence longer than usual makes it suspicious, a slammed door at
-once, but before it calls you dead it asks two others to knock.
-
-Owns the state of every peer, its suspicion, and the rounds of probes. Never does I/O, never reads a clock, and never
-grants anything: its word chooses routes and starts elections early; votes, leases and commits do not ask it.
+A peer becomes suspected when it is silent for unusually long or its connection is lost. Before declaring it
+FAILED, the detector asks other nodes to probe it. The detector does no I/O and reads no clock. Its output
+steers routing and starts elections early, but the safety of votes, leases and commits does not depend on it.
 
 Invariants:
-- FAILED is reached only through suspicion and then confirmation (docs/protocols/failure_detection.md has the table).
-- No silence shorter than the floor is suspected; only a lost connection is.
-- Time in which this node itself stood still is never counted as somebody's silence.
-- What a peer says is believed only from its latest incarnation.
 
-Sources: Hayashibara et al. 2004 (phi), SWIM 2002 section 3.1 (probes), Lifeguard (Dadgar, Phillips, Currey, 2017) for
-doubting oneself first.
+- A peer becomes FAILED only after suspicion and then confirmation (docs/protocols/failure_detection.md).
+- Silence shorter than `timeout_ms_min` never causes suspicion. Only a lost connection does so sooner.
+- Time during which this node was stalled never counts as a peer's silence.
+- Only messages from a peer's latest incarnation are believed.
+
+Sources: Hayashibara et al. 2004 for phi, SWIM 2002, section 3.1, for probes, and Lifeguard (Dadgar, Phillips
+and Currey 2017) for local health awareness.
 """
 
 from __future__ import annotations
@@ -40,14 +39,16 @@ from kvnode.protocol.failure_detection.settings import FailureDetectionSettings
 from kvnode.types import NodeName, Seconds
 
 INTERVALS_KEPT: Final = 100
-"""Per peer. With two arrivals every 100 ms the detector forgets a bad moment within 5 to 10 s."""
+"""The intervals kept per peer. At two arrivals per 100 ms, an outlier is forgotten within 5 to 10 s."""
 REFUSALS_MIN: Final = 2
-"""Refused connection attempts since it was last heard that stand for a confirmation when nobody else can be asked. Two,
-because the first may fall into a restart of the listener."""
+"""The number of refused connections that replaces a confirmation when no helper responds.
+
+One is not enough, because the peer's listener may be restarting.
+"""
 PROBE_WAIT_FACTOR: Final = 1.5
-"""A helper answers "dead" after probe_timeout_ms; its answer is waited for half as long again."""
+"""A helper reports failure after `probe_timeout_ms`, so the detector waits this multiple for its response."""
 GRACE_INTERVALS: Final = 2
-"""After a stall of our own, no silence is judged for so many heartbeat intervals: the answers wait in our sockets."""
+"""The heartbeat intervals after a local stall in which silence is ignored, since responses may be unread."""
 
 
 @dataclass(slots=True)
@@ -55,14 +56,16 @@ class _Peer:
     name: NodeName
     arrivals: ArrivalWindow
     silent_since: Seconds
-    """When it was last heard, moved forward by stalls of our own; before it was ever heard, when we started."""
+    """The time of the last contact, shifted by local stalls. Initially, the time at which tracking started.
+    """
     state: NodeState = NODE_STATE_INACTIVE
     phase: Phase = Phase.TRUSTED
     incarnation: int = 0
     heard_at: Seconds | None = None
     health: Health = field(default_factory=Health)
     left: bool = False
-    """It said goodbye: it went from serving to INACTIVE by its own word. Its silence is not a failure."""
+    """True if the peer itself reported a change from serving to INACTIVE. Its silence is then not a failure.
+    """
     refusals: int = 0
     why: str = ""
     confirmation: Confirmation | None = None
@@ -71,10 +74,10 @@ class _Peer:
 
 
 class FailureDetector:
-    """One per node. Call `step` after events and no later than the deadline it returned; it never blocks.
+    """The failure detector of one node. Call `step` after events, and no later than the deadline it returned.
 
-    `now` is monotonic seconds everywhere; a value older than one seen before counts as the latest one seen. Events about
-    nodes that are not peers are ignored; to queries they are INACTIVE, and not healthy.
+    `now` is always in monotonic seconds, and a value older than the latest one is raised to it. Events about
+    nodes that are not peers are ignored, and queries report such nodes as INACTIVE and unhealthy.
     """
 
     def __init__(
@@ -98,7 +101,7 @@ class FailureDetector:
         self._transitions: list[Transition] = []
 
     def set_peers(self, peers: Sequence[NodeName]) -> None:
-        """The cluster's members have changed: who stays is known as before."""
+        """Update the set of peers, keeping the state of those that remain."""
         silent_since = self._now or 0.0
         self._peers = {
             name: self._peers.get(name) or _Peer(name, self._new_window(), silent_since)
@@ -117,41 +120,44 @@ class FailureDetector:
         state: NodeState,
         progress: Progress | failure_detection_pb2.Progress,
     ) -> None:
-        """A heartbeat of `peer`, or an answer to ours: it lives, and `state` is its own word about itself."""
+        """Handle a heartbeat or heartbeat response from `peer`, which reports its own `state`."""
         now = self._observe_time(now)
         known = self._peers.get(peer)
         if known is None or incarnation < known.incarnation:
-            return  # A message of a life that is over must not revive it, nor hide that the new one is silent.
+            # A message from an old incarnation must neither revive the peer nor hide the new one's silence.
+            return
         if incarnation > known.incarnation:
             known.incarnation = incarnation
             known.heard_at = None
             known.left = False
-            known.arrivals, known.health = self._new_window(), Health()
+            known.arrivals = self._new_window()
+            known.health = Health()
         silence = now - known.silent_since
         if (
             known.heard_at is not None
             and known.phase in (Phase.TRUSTED, Phase.SUSPECTED)
             and silence <= self._ceiling
         ):
-            # Intervals of false suspicions are kept: so the detector learns how slow this peer can be. An outage is not
-            # an interval; one of it would make the detector sleepy for the whole window.
+            # Keep the intervals of false suspicions, so that the detector learns how slow this peer can be.
+            # Skip outages, because a single one would slow down detection for the whole window.
             known.arrivals.add(silence)
-        known.heard_at = known.silent_since = now
+        known.heard_at = now
+        known.silent_since = now
         known.refusals = 0
         known.health.on_progress(progress, now)
         was_failed = known.phase is Phase.FAILED
         known.phase = Phase.TRUSTED
         known.why = known.health.why
-        self._take_word(
-            known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "says so itself"
+        self._adopt_reported_state(
+            known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "self-reported"
         )
 
     def on_connection_lost(self, peer: NodeName, now: Seconds, refused: bool = False) -> None:
-        """Its end closed the connection, or (`refused`) a new attempt was refused: nobody listens there.
+        """Handle a connection that the peer closed or, if `refused` is set, a refused connection attempt.
 
-        A strong hint, since kernels close the connections of a dead process: suspected at once, floor or not. But a
-        proxy or a restarting listener closes too, so FAILED still waits for helpers, or, where nobody can be asked, for
-        REFUSALS_MIN refused attempts. Before a peer was ever heard this means nothing: it may just not have started.
+        The kernel closes a dead process's connections, so the peer is suspected at once. A proxy or a
+        restarting listener closes them too, so FAILED still needs helpers or, without them, `REFUSALS_MIN`
+        refusals. The event is ignored for a peer that was never heard, which may not have started yet.
         """
         now = self._observe_time(now)
         known = self._peers.get(peer)
@@ -162,37 +168,35 @@ class FailureDetector:
             self._suspect(known, "it refuses connections" if refused else "it closed the connection")
 
     def on_probe_result(self, helper: NodeName, target: NodeName, alive: bool, now: Seconds) -> None:
-        """A helper's answer. Late, repeated and unasked ones change nothing."""
+        """Handle a helper's response. Late, duplicate and unsolicited responses are ignored."""
         self._observe_time(now)
         known = self._peers.get(target)
         if known is not None and known.confirmation is not None:
             known.confirmation.on_answer(helper, alive)
 
-    def set_own_state(
-        self, state: NodeState, now: Seconds | None = None, why: str = "says so itself"
-    ) -> None:
-        """This node's own state, as its heartbeats say it; reported as a transition by the next `step`, as of `now`."""
+    def set_own_state(self, state: NodeState, now: Seconds | None = None, why: str = "self-reported") -> None:
+        """Set this node's own state. The next `step` reports the change as a transition at `now`."""
         if state != self._own_state:
             self._transitions.append(Transition(self._me, self._own_state, state, why, 0, now))
             self._own_state = state
 
-    # The step.
+    # Evaluation.
 
     def step(self, now: Seconds) -> Actions:
-        """Judges every silence and every open round of probes."""
+        """Evaluate every peer's silence and every open round of probes, and return the due actions."""
         now = self._observe_time(now)
         for peer in self._peers.values():
-            self._judge_silence(peer, now)
-        # Only when all new suspects are known: one suspect must not be asked about another.
+            self._check_silence(peer, now)
+        # Choose helpers only after all new suspects are known, so that no suspect is used as a helper.
         probe = tuple(pair for peer in self._peers.values() for pair in self._open_confirmation(peer, now))
         for peer in self._peers.values():
-            self._judge_confirmation(peer, now)
+            self._check_confirmation(peer, now)
         transitions = tuple(self._transitions)
         self._transitions = []
         self._deadline = self._next_deadline(now)
         return Actions(probe, transitions, self._suspicion_changes(), self._deadline)
 
-    def _judge_silence(self, peer: _Peer, now: Seconds) -> None:
+    def _check_silence(self, peer: _Peer, now: Seconds) -> None:
         if peer.left:
             return
         if peer.phase is Phase.TRUSTED and now >= self._suspected_at(peer):
@@ -217,13 +221,13 @@ class FailureDetector:
         peer.confirmation = Confirmation(helpers, now + self._probe_wait)
         return tuple((helper, peer.name) for helper in helpers)
 
-    def _judge_confirmation(self, peer: _Peer, now: Seconds) -> None:
+    def _check_confirmation(self, peer: _Peer, now: Seconds) -> None:
         if peer.phase is not Phase.SUSPECTED or peer.confirmation is None:
             return
         verdict = peer.confirmation.verdict(now)
         if verdict is Verdict.ALIVE:
             peer.phase = Phase.VOUCHED
-            # Not longer: a peer that dies while vouched for is found only after this.
+            # Keep this short, because a peer that dies in this phase is detected only afterwards.
             peer.vouched_until = now + self._ceiling / 2.0
             peer.why = (
                 f"{peer.why}, but {peer.confirmation.said(alive=True)} reached it: the link from here is bad"
@@ -232,12 +236,12 @@ class FailureDetector:
         elif verdict is Verdict.DEAD:
             self._fail(peer, now, f"confirmed by {peer.confirmation.said(alive=False)}")
         elif verdict is Verdict.UNANSWERED and now >= self._failed_alone_at(peer):
-            whom = (
+            detail = (
                 "the nodes asked did not answer"
                 if peer.confirmation.asked
                 else "no other node could be asked"
             )
-            self._fail(peer, now, f"unconfirmed, as {whom}: this node may itself be cut off")
+            self._fail(peer, now, f"unconfirmed, as {detail}: this node may itself be cut off")
 
     def _fail(self, peer: _Peer, now: Seconds, confirmed: str) -> None:
         silence_ms = (now - peer.silent_since) * 1000.0
@@ -248,15 +252,15 @@ class FailureDetector:
         peer.confirmation = None
         self._change_state(peer, NODE_STATE_FAILED, peer.why, round(silence_ms))
 
-    # What is due when.
+    # Deadlines.
 
     def _suspected_at(self, peer: _Peer) -> Seconds:
-        """When its silence becomes suspicious, early enough for a confirmation before the ceiling."""
+        """Return when the peer becomes suspected, early enough for a confirmation before `timeout_ms_max`."""
         latest = max(self._floor, self._ceiling - self._probe_wait)
         return self._silent_until(peer, self._suspected_deviations, latest)
 
     def _failed_alone_at(self, peer: _Peer) -> Seconds:
-        """When its silence suffices without anybody's confirmation."""
+        """Return when the peer is declared FAILED without a confirmation."""
         if peer.refusals >= REFUSALS_MIN:
             return peer.silent_since
         return self._silent_until(peer, self._failed_deviations, self._ceiling)
@@ -268,7 +272,7 @@ class FailureDetector:
         return max(peer.silent_since + silence, self._grace_until)
 
     def _next_deadline(self, now: Seconds) -> Seconds | None:
-        """At most one heartbeat interval ahead: the less time passes between steps, the better a stall is seen."""
+        """Return the next deadline, at most one heartbeat interval ahead so that local stalls are noticed."""
         if not self._peers:
             return None
         due = now + self._interval
@@ -286,20 +290,21 @@ class FailureDetector:
             due = min(due, at)
         return max(due, now)
 
-    # Time, and our own stalls.
+    # Local stalls.
 
     def _observe_time(self, now: Seconds) -> Seconds:
-        """Monotonic `now`; forgives everybody the time in which this node itself did not run.
+        """Return `now` made monotonic, and discount any time during which this node was stalled.
 
-        If we come much later than our deadline, we were stopped, swapped out or busy, and could not have heard anybody.
-        Lifeguard's lesson: a slow member blames others. Shifting, instead of resetting, keeps the silence that we did
-        observe, so that a node that stalls now and then still finds the dead.
+        A call long after the deadline means that this node was stopped, swapped out or busy, and could not
+        receive heartbeats. Lifeguard shows that such a slow member would blame the others. The timers are
+        shifted and not reset, so a node that stalls now and then still detects dead peers.
         """
         if self._now is None:
             self._now = now
             for peer in self._peers.values():
                 peer.silent_since = now
-        self._now = now = max(now, self._now)
+        now = max(now, self._now)
+        self._now = now
         if self._deadline is not None and now - self._deadline > self._interval:
             late = now - self._deadline
             for peer in self._peers.values():
@@ -308,13 +313,13 @@ class FailureDetector:
                 if peer.confirmation is not None:
                     peer.confirmation.until += late
             self._grace_until = now + GRACE_INTERVALS * self._interval
-            self._deadline = now  # Forgiven once; the driver is now late from here.
+            self._deadline = now  # Discount each stall only once.
         return now
 
-    # Changes of state.
+    # State changes.
 
-    def _take_word(self, peer: _Peer, state: NodeState, why: str) -> None:
-        """Its own word; a word that a living node cannot say of itself counts as not serving."""
+    def _adopt_reported_state(self, peer: _Peer, state: NodeState, why: str) -> None:
+        """Adopt the state that a peer reports. Anything but ACTIVE or RECOVERING counts as INACTIVE."""
         serving = state in (NODE_STATE_ACTIVE, NODE_STATE_RECOVERING)
         if serving:
             peer.left = False
@@ -341,23 +346,26 @@ class FailureDetector:
     # Queries.
 
     def state(self, peer: NodeName) -> NodeState:
-        """Its public state; INACTIVE while it was never heard. Of this node: what `set_own_state` said."""
+        """Return a node's public state, which is INACTIVE until it is first heard."""
         if peer == self._me:
             return self._own_state
         known = self._peers.get(peer)
         return NODE_STATE_INACTIVE if known is None else known.state
 
     def last_heard(self, peer: NodeName) -> Seconds | None:
-        """When it was last heard, monotonic seconds; None: never."""
+        """Return the monotonic time of the last contact with the peer, or None if there was none."""
         return self._peers[peer].heard_at
 
     def suspected(self, peer: NodeName) -> bool:
-        """Suspected or FAILED, or its disk or event loop hangs. Not while another node vouches for it."""
+        """Return True if the peer is suspected or FAILED, or if its disk or event loop is stalled.
+
+        Silence does not count while a helper can reach the peer.
+        """
         known = self._peers.get(peer)
         return known is None or known.phase in (Phase.SUSPECTED, Phase.FAILED) or bool(known.health.why)
 
     def healthy(self, peer: NodeName) -> bool:
-        """Return whether the peer is fit to lead: its disk and event loop move, and it can be called. Silence is ignored."""
+        """Return True if the peer is fit to lead: it is not stalled and can be called. Silence is ignored."""
         known = self._peers.get(peer)
         if known is None or known.health.why:
             return False
@@ -367,7 +375,9 @@ class FailureDetector:
         return self.reachability.cannot_call(peer, self._now or 0.0)
 
     def routable(self, peer: NodeName) -> bool:
-        """Whether to send it requests from here: ACTIVE, healthy, callable, and heard by this very node in time."""
+        """Return True if requests may be sent to the node: it is ACTIVE, healthy, callable and recently
+        heard.
+        """
         if peer == self._me:
             return self._own_state == NODE_STATE_ACTIVE
         known = self._peers.get(peer)
@@ -376,7 +386,7 @@ class FailureDetector:
         return known.state == NODE_STATE_ACTIVE and known.phase is Phase.TRUSTED
 
     def snapshot(self, now: Seconds) -> tuple[MemberView, ...]:
-        """All peers by name, without this node."""
+        """Return the views of all peers, sorted by name."""
         return tuple(
             MemberView(
                 peer.name,

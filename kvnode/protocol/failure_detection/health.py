@@ -1,10 +1,11 @@
-"""Whether a node that sends heartbeats also works: its event loop turns and its disk completes writes.
+"""Detects gray failures: a peer that sends heartbeats although its disk or event loop is stalled.
 
-Owns what a peer last said about its progress. Never says that a node is dead: a node with a hanging disk answers every
-heartbeat (Huang et al., "Gray failure: the Achilles' heel of cloud-scale systems", HotOS 2017), so it is only avoided.
+Such a peer is avoided but never declared dead (Huang et al., "Gray failure: the Achilles' heel of cloud-scale
+systems", HotOS 2017).
 
-A peer is unhealthy while its oldest disk write waits longer than DISK_WAIT_MS_MAX and no write completed in between, or
-while its event loop's watchdog stands still as long as that. A slow disk that completes writes is healthy.
+A peer is unhealthy while its oldest disk write has waited longer than `DISK_WAIT_MS_MAX` and no write has
+completed since its last report. It is also unhealthy while its event loop's watchdog has not advanced for
+`EVENT_LOOP_WAIT_MS_MAX`. A slow disk that completes writes is healthy.
 """
 
 from __future__ import annotations
@@ -15,25 +16,27 @@ from kvapi.v1 import failure_detection_pb2
 from kvnode.types import Seconds
 
 DISK_WAIT_MS_MAX: Final = 1_000
-"""Far above a busy disk's fdatasync (milliseconds, rarely hundreds), below the election time-outs' upper end."""
+"""Far above a busy disk's fdatasync, which rarely takes hundreds of ms, and below the maximum election
+timeout.
+"""
 EVENT_LOOP_WAIT_MS_MAX: Final = 1_000
 EVENT_LOOP_REPORTS_MIN: Final = 5
-"""So many reports in a row must repeat the same count: one that was delayed on its way says nothing."""
+"""The number of consecutive reports that must repeat the same count. One delayed report proves nothing."""
 
 
 class Progress(NamedTuple):
-    """What moved on a node; the fields of `failure_detection.proto`'s `Progress`, which may be given instead."""
+    """A node's progress counters. The `Progress` message of failure_detection.proto can be used instead."""
 
     event_loop: int
-    """Turns of the event loop's watchdog; 0: not reported."""
+    """The number of ticks of the event loop's watchdog, or 0 if it is not reported."""
     disk: int
-    """Completed disk writes, or checks of an idle disk."""
+    """The number of completed disk writes and checks of an idle disk."""
     disk_wait_ms: int
-    """How long the oldest disk write has been waiting, milliseconds."""
+    """The age of the oldest pending disk write, in milliseconds."""
 
 
 class Health:
-    """One peer's progress, and why it is unhealthy if it is."""
+    """The health of one peer, derived from its progress reports."""
 
     def __init__(self) -> None:
         self._event_loop = -1
@@ -41,22 +44,24 @@ class Health:
         self._event_loop_repeats = 0
         self._disk = -1
         self.why = ""
-        """Empty while healthy."""
+        """The reason why the peer is unhealthy, or empty if it is healthy."""
 
     def on_progress(self, progress: Progress | failure_detection_pb2.Progress, now: Seconds) -> None:
-        """Judges one report. A report that was overtaken by a later one counts as no movement."""
+        """Evaluate a progress report. A report that arrives out of order counts as no progress."""
         disk_moved = progress.disk > self._disk
         self._disk = max(self._disk, progress.disk)
         event_loop_wait_ms = self._event_loop_wait_ms(progress.event_loop, now)
         if not disk_moved and progress.disk_wait_ms > DISK_WAIT_MS_MAX:
-            self.why = f"its disk completed no write, the oldest waits for {progress.disk_wait_ms} ms"
+            self.why = f"its disk is stalled: the oldest write has waited for {progress.disk_wait_ms} ms"
         elif event_loop_wait_ms > EVENT_LOOP_WAIT_MS_MAX:
-            self.why = f"its event loop has not turned for {event_loop_wait_ms:.0f} ms"
+            self.why = f"its event loop has been stalled for {event_loop_wait_ms:.0f} ms"
         else:
             self.why = ""
 
     def _event_loop_wait_ms(self, event_loop: int, now: Seconds) -> float:
-        """Since the event loop moved; 0 while too few reports say so."""
+        """Return the milliseconds since the event loop last advanced, or 0 until enough reports confirm a
+        stall.
+        """
         if event_loop > self._event_loop or event_loop == 0:
             self._event_loop = max(self._event_loop, event_loop)
             self._event_loop_moved_at = now

@@ -1,11 +1,11 @@
-"""Phi: how surprising a silence is, given the intervals between heartbeats so far.
+"""Computes phi, the suspicion level of a silence given the recent intervals between heartbeats.
 
-Owns the formula, its inverse, and the window of intervals. Never decides anything: detector.py compares and acts.
+phi(t) = -log10(P(the next heartbeat arrives more than t after the last one)), for normally distributed
+intervals (Hayashibara, Défago, Yared and Katayama, "The phi accrual failure detector", SRDS 2004).
 
-phi(t) = -log10(P(the next heartbeat comes later than t after the last one)), with normally distributed intervals
-(Hayashibara, Défago, Yared, Katayama: "The phi accrual failure detector", SRDS 2004). Suspecting at
-phi = 5 is wrong about once in 10^5 intervals, as far as the normal model is true. For a process that sometimes stalls it
-is not: its tail is heavier. Hence the least standard deviation here and the floor and confirmations in the detector.
+If that model holds, suspecting at phi = 5 is wrong about once in 10^5 intervals. A process that sometimes
+stalls has a heavier tail. This module therefore sets a minimum standard deviation, and the detector adds a
+minimum timeout and confirmations.
 """
 
 from __future__ import annotations
@@ -18,23 +18,26 @@ from kvnode.invariant import invariant
 from kvnode.types import Seconds
 
 PHI_MAX: Final = 1_000.0
-"""Phi is reported up to here; beyond, the number carries no meaning."""
+"""The highest phi reported. Larger values carry no more information."""
 _ASYMPTOTIC_Z_MIN: Final = 30.0
-"""From here on erfc is close to the smallest float (it is 0 at z = 38.6); the series is exact to 10^-7 there."""
+"""From here on an asymptotic series, exact to 10^-7, replaces erfc, which underflows to 0 at z = 38.6."""
 _MICROSECONDS: Final = 1_000_000
 
 
 def phi(elapsed: Seconds, mean: Seconds, std: Seconds) -> float:
-    """Suspicion after `elapsed` seconds of silence; 0 <= phi <= PHI_MAX, never NaN, growing with `elapsed`.
+    """Return phi after `elapsed` seconds of silence.
 
-    Hayashibara et al. 2004: -log10(1 - F(elapsed)), F the normal distribution with `mean` and `std` > 0.
+    It grows with `elapsed` from 0 to `PHI_MAX` and is never NaN.
+
+    This is -log10(1 - F(elapsed)), where F is the normal distribution with `mean` and a positive `std`
+    (Hayashibara et al. 2004).
     """
     invariant(std > 0.0, f"the standard deviation {std} of heartbeat intervals must be positive")
     return _phi_of_z((elapsed - mean) / std)
 
 
 def _phi_of_z(z: float) -> float:
-    """-log10 of the upper tail of the standard normal distribution at `z`."""
+    """Return -log10 of the upper tail of the standard normal distribution at `z`."""
     if z < _ASYMPTOTIC_Z_MIN:
         # `1 - F` would cancel to 0 at z = 8.3; erfc keeps its precision.
         return max(0.0, -math.log10(0.5 * math.erfc(z / math.sqrt(2.0))))
@@ -45,16 +48,17 @@ def _phi_of_z(z: float) -> float:
 
 
 def deviations_at(threshold: float) -> float:
-    """The inverse: at how many standard deviations after the mean phi reaches `threshold`. 5 -> 4.26, 8 -> 5.61.
+    """Return the number of standard deviations above the mean at which phi reaches `threshold`.
 
-    It turns a threshold into a time, so that the detector knows its next deadline instead of polling phi.
+    For example, 5 gives 4.26 and 8 gives 5.61. This lets the detector compute deadlines instead of polling
+    phi.
     """
     invariant(
         0.0 < threshold < PHI_MAX, f"a threshold of phi must be between 0 and {PHI_MAX}, not {threshold}"
     )
     low = -40.0
     high = 80.0
-    for _ in range(80):  # Bisection to the last bit; done once per detector.
+    for _ in range(80):  # Bisect to full precision. This runs only when a detector is created.
         middle = (low + high) / 2.0
         if _phi_of_z(middle) < threshold:
             low = middle
@@ -64,28 +68,32 @@ def deviations_at(threshold: float) -> float:
 
 
 class ArrivalWindow:
-    """The latest intervals between arrivals from one peer, with mean and standard deviation in constant time.
+    """A sliding window of a peer's heartbeat intervals, with mean and standard deviation in constant time.
 
-    Sums are integers of microseconds: running sums of floats would drift over days.
+    The sums are integer microseconds, because running sums of floats would drift over days.
     """
 
     def __init__(self, expected: Seconds, samples_max: int) -> None:
-        """`expected` seconds is the one sample to begin with, and the least mean and standard deviation ever reported.
+        """Create a window.
 
-        Heartbeats and answers, and bursts after a stall, arrive closer than `expected`; believing them would make the
-        usual interval look like an outage. A perfectly regular past says nothing about the next garbage collection.
+        `expected` seconds is its first sample, and its minimum mean and standard deviation.
+
+        Heartbeats, responses and bursts after a stall arrive closer together than `expected`, so without the
+        minimum a normal interval would look like an outage. A perfectly regular past also does not predict
+        the next garbage collection pause.
         """
         self._expected = expected
         self._samples: deque[int] = deque()
         self._samples_max = samples_max
-        self._sum = self._sum_squares = 0
+        self._sum = 0
+        self._sum_squares = 0
         self.add(expected)
 
     def __len__(self) -> int:
         return len(self._samples)
 
     def add(self, interval: Seconds) -> None:
-        """Takes one interval in, and the oldest out if the window is full."""
+        """Add an interval, and drop the oldest one if the window is full."""
         sample = round(interval * _MICROSECONDS)
         self._samples.append(sample)
         self._sum += sample
@@ -97,12 +105,12 @@ class ArrivalWindow:
 
     @property
     def mean(self) -> Seconds:
-        """At least the expected interval."""
+        """The mean interval, but at least the expected interval."""
         return max(self._expected, self._sum / len(self._samples) / _MICROSECONDS)
 
     @property
     def std(self) -> Seconds:
-        """At least the expected interval."""
+        """The standard deviation, but at least the expected interval."""
         count = len(self._samples)
         # Exact in integers: n * sum(x^2) - sum(x)^2 is never negative.
         variance = (count * self._sum_squares - self._sum * self._sum) / (count * count)

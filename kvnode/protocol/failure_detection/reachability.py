@@ -1,11 +1,11 @@
-"""Tracks which nodes can call which, as far as heartbeats show it.
+"""Detects one-way connectivity between nodes from their heartbeats.
 
-A firewall rule, a dead port mapping or a wrong address stops calls in one direction only. The node behind it still calls its
-peers, so they do not suspect it and it keeps its leaderships, although no request reaches it. Its peers see the fault: its
-heartbeats arrive while theirs fail. They report that in their answers.
+A firewall rule, a dead port mapping or a wrong address stops calls in one direction only. The affected node
+still calls its peers, so they do not suspect it and it keeps its leaderships, although no request reaches it.
+Its peers see the fault, because its heartbeats arrive while theirs fail. They report that in their responses.
 
-This module does no I/O and reads no clock. Its results only influence who leads and which address is called; no guarantee about
-data rests on them.
+This module does no I/O and reads no clock. Its results influence only which node leads and which address is
+called. No guarantee about data depends on them.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.types import NodeName, Seconds
 
 PATIENCE_S_MIN: Final[Seconds] = 2.5
-"""Longer than two heartbeat timeouts, so that a peer that has just started or was just reconnected is not reported."""
+"""Longer than two heartbeat timeouts, so that a peer that has just started or reconnected is not reported."""
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class Link:
 
     incarnation: int = 0
     advertised: str = ""
-    """The peer's `node.advertise`. Empty if the peer has not been heard, or runs a release that does not send it."""
+    """The peer's `node.advertise`, or empty if the peer has not been heard."""
     other_address: str = ""
     """The address at which this node calls the peer, if it is not the one in the cluster map."""
     answered_at: Seconds = -inf
@@ -37,19 +37,19 @@ class Link:
     failed_at: Seconds = -inf
     """The send time of the last heartbeat that failed."""
     is_failing: bool = False
-    """Whether the last heartbeat failed."""
+    """True if the last heartbeat failed."""
     called_at: Seconds = -inf
     """The arrival time of the peer's last heartbeat."""
     one_way_since: Seconds = inf
-    """Since when the peer's heartbeats arrive while those of this node fail."""
+    """The time since which the peer's heartbeats have been arriving while this node's heartbeats fail."""
     avoids_leading: bool = False
-    """Whether the peer says that a majority cannot call it."""
+    """True if the peer reports that a majority cannot call it."""
     callable_instead: tuple[NodeName, ...] = ()
     """If the peer cannot call this node: the nodes that it can call, itself included. Otherwise empty."""
 
 
 class Reachability:
-    """The links of one node. Events about nodes that are not peers are ignored."""
+    """The links between this node and its peers. Events about other nodes are ignored."""
 
     def __init__(self, me: NodeName, peers: Iterable[NodeName], heartbeat_interval: Seconds) -> None:
         self._me = me
@@ -59,9 +59,9 @@ class Reachability:
         self.address = ""
         """This node's `node.advertise`."""
         self.is_address_confirmed = False
-        """Whether a peer has called this node at `address` while the peer's map had another one."""
+        """True once a peer has called this node at `address` while the peer's map had another address."""
         self.avoids_leading = False
-        """Whether a majority of some shard cannot call this node. Peers then offer it no leadership."""
+        """True if a majority of some shard cannot call this node. Peers then offer it no leadership."""
 
     def set_peers(self, peers: Iterable[NodeName]) -> None:
         """Add the links of new members and drop those of removed members."""
@@ -74,7 +74,7 @@ class Reachability:
         request.avoids_leading = self.avoids_leading
 
     def on_request(self, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds) -> None:
-        """Record a peer's heartbeat, and tell the peer in `response` if this node cannot call it."""
+        """Record a peer's heartbeat, and report in `response` if this node cannot call the peer."""
         peer = request.message.from_node
         link = self.links.get(peer)
         if link is None:
@@ -118,7 +118,7 @@ class Reachability:
             link.avoids_leading = False
 
     def cannot_call(self, peer: NodeName, now: Seconds) -> bool:
-        """Return whether the peer has been calling this node for `patience` without answering any of this node's calls."""
+        """Return True if the peer has called this node for `patience` seconds while calls to it failed."""
         link = self.links.get(peer)
         return (
             link is not None and link.called_at - link.one_way_since >= self.patience >= now - link.called_at
@@ -127,8 +127,9 @@ class Reachability:
     def better_leaders(self, voters: Configuration) -> list[NodeName]:
         """Return the voters that should lead a shard instead of this node.
 
-        The list is empty unless the voters that cannot call this node are a majority by themselves. It then holds those of them
-        that can call a majority: any other would lose the election, and the leadership would go back and forth.
+        The list is empty unless the voters that cannot call this node form a majority. It then holds those of
+        them that can call a majority. Any other voter would lose the election, and leadership would go back
+        and forth.
         """
         reports = {name: link.callable_instead for name, link in self.links.items() if link.callable_instead}
         if not voters.has_won(dict.fromkeys(reports, True)):

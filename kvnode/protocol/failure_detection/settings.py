@@ -1,7 +1,4 @@
-"""What an operator may tune in failure detection, and the trade-off beside each field.
-
-Owns no behaviour. The formulas are in phi.py, the rules in detector.py.
-"""
+"""The settings of the failure detector."""
 
 from __future__ import annotations
 
@@ -12,23 +9,26 @@ from kvnode.invariant import invariant
 
 @dataclass(frozen=True, slots=True)
 class FailureDetectionSettings:
-    """The `[failure_detection]` table. All durations in milliseconds of monotonic time."""
+    """The `[failure_detection]` section of the configuration. Durations are in milliseconds."""
 
     heartbeat_interval_ms: int = 100
-    """Between heartbeats to one peer. It is also the least mean and the least standard deviation that the detector
-    assumes, so suspicion comes no earlier than (1 + 4.3) intervals at phi_suspected = 5."""
+    """The interval between heartbeats to one peer.
+
+    It is also the minimum mean and standard deviation that the detector assumes, so at `phi_suspected` = 5 a
+    suspicion takes at least 1 + 4.3 intervals.
+    """
     phi_suspected: float = 5.0
-    """Suspect at this phi: with a correct model one false suspicion in 10^phi intervals."""
+    """The phi at which a peer is suspected. If the model holds, one interval in 10^phi is a false alarm."""
     phi_failed: float = 8.0
-    """Without anybody to confirm, FAILED at this phi."""
+    """The phi at which a peer is declared FAILED when no helper responds."""
     timeout_ms_min: int = 400
-    """Floor: shorter silence is never suspicious, however regular the heartbeats were."""
+    """The shortest silence that can cause a suspicion, however regular the heartbeats were."""
     timeout_ms_max: int = 3000
-    """Ceiling: after so long a silence a peer is FAILED whatever phi says, unless another node vouches for it."""
+    """The silence after which a peer is FAILED regardless of phi, unless a helper reaches it."""
     probe_timeout_ms: int = 300
-    """How long a helper waits for the node that it probes. Its answer is waited for half as long again."""
+    """The timeout of a helper's probe. The detector waits 1.5 times as long for the helper."""
     indirect_probes: int = 2
-    """Nodes asked to probe a suspect."""
+    """The number of helpers that are asked to probe a suspect."""
 
     def __post_init__(self) -> None:
         invariant(self.heartbeat_interval_ms > 0, "heartbeat_interval_ms must be positive")
@@ -37,9 +37,9 @@ class FailureDetectionSettings:
         )
         invariant(
             0 < self.timeout_ms_min <= self.timeout_ms_max,
-            "timeout_ms_min must be positive, at most timeout_ms_max",
+            "timeout_ms_min must be positive and at most timeout_ms_max",
         )
         invariant(
             self.probe_timeout_ms > 0 and self.indirect_probes >= 0,
-            "probe_timeout_ms and indirect_probes: out of range",
+            "probe_timeout_ms must be positive, and indirect_probes must not be negative",
         )

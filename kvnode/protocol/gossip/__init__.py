@@ -1,4 +1,4 @@
-"""What members know of each other, spread by gossip. See docs/protocols/gossip.md."""
+"""The gossip protocol, which spreads each member's state and load (docs/protocols/gossip.md)."""
 
 from kvnode.protocol.gossip.gossip import Gossip, GossipActions
 from kvnode.protocol.gossip.record import merge

@@ -1,17 +1,18 @@
-"""Anti-entropy between members: who is where, in which state, how loaded, and whom somebody suspects.
+"""Push-pull gossip of member records: each member's address, state, load and suspicion.
 
-Owns what this node knows of every member. Never does I/O and never reads a clock. **Gossip never grants a vote, a lease
-or a commit**: what it says is late, second-hand and may be wrong; it chooses routes and shows people the cluster.
+This module does no I/O and reads no clock. Gossip is delayed, second-hand and possibly wrong, so it never
+grants a vote, a lease or a commit.
 
-A round pushes to `fanout` peers the records that are news, with digests of everything; the peer answers with what it
-knows better and asks for what it lacks, which then follows at once (push-pull, Demers et al., "Epidemic algorithms for
-replicated database maintenance", PODC 1987, section 1.3). News is pushed about 3 * log2(n) times by each node that learns
-it (SWIM section 4.1); the digests repair what chance left out.
+Each round pushes the recently changed records, with digests of all records, to `fanout` peers. A peer
+responds with its newer records and requests those that it lacks, which are sent at once (Demers et al.,
+"Epidemic algorithms for replicated database maintenance", PODC 1987, section 1.3). Each node pushes an update
+about 3 * log2(n) times (SWIM, section 4.1), and the digests repair any gaps.
 
 Invariants:
-- Nobody but this node changes this node's record; whoever doubts it is refuted with a greater version.
-- What is known of a member never gets older: records only move up in the order of record.py.
-- A message that comes late, twice or never changes nothing that the next round does not repair.
+
+- Only this node changes its own record. It refutes a suspicion with a higher version.
+- A member's record never gets older. It only moves up in the order that `record.py` defines.
+- The next round repairs any effect of a delayed, duplicated or lost message.
 """
 
 from __future__ import annotations
@@ -29,29 +30,30 @@ from kvnode.protocol.gossip.settings import GossipSettings
 from kvnode.types import NodeName, Seconds
 
 PUSH_FACTOR: Final = 3
-"""SWIM's lambda: a node pushes one piece of news lambda * log2(n + 1) times."""
+"""SWIM's lambda: a node pushes each update lambda * log2(n + 1) times."""
 IDLE_FACTOR: Final = 5
-"""Without news, rounds come so many times more rarely, and go to one peer."""
+"""Without updates to push, the interval between rounds is this many times longer and the fanout is 1."""
 JITTER: Final = 0.1
-"""Rounds are spread by this part of the interval, so that nodes started together do not talk in step."""
+"""The jitter as a fraction of the interval, so that nodes that start together do not stay synchronized."""
 IN_FLIGHT_STEP_MIN: Final = 8
-"""Smaller changes of load are not news; nor are those below half of what was last said."""
+"""A change of load is published only if it exceeds both this and half of the last published value."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipActions:
-    """What the driver does now."""
+    """The work that the driver must do now."""
 
     exchange: tuple[tuple[NodeName, ExchangeRequest], ...] = ()
-    """(peer, request without its envelope): send, and call `on_exchange_response` with the answer if one comes."""
+    """The (peer, request) pairs to send, without headers. Pass each response to `on_exchange_response`."""
     deadline: Seconds | None = None
-    """Call `step` no later than this (monotonic seconds); None: there is nobody to talk to."""
+    """The monotonic time by which `step` must be called, or None if there are no peers."""
 
 
 class Gossip:
-    """One per node. `peers` are the names of the other members; records of anybody else are not taken.
+    """The gossip state of one node. Records of nodes that are not in `peers` are ignored.
 
-    `me` is this node's first word: name, address, uid, incarnation and state count, its version is chosen here.
+    `me` is this node's initial record, with its name, address, uid, incarnation and state. Its version is
+    assigned here.
     """
 
     def __init__(
@@ -70,28 +72,31 @@ class Gossip:
         self._untried: list[NodeName] = []
         self._pushes_left: dict[NodeName, int] = {}
         self._replies_due: dict[NodeName, list[NodeName]] = {}
-        """Peer -> names whose records it asked for."""
+        """The names of the records that each peer has requested."""
         self._round_at: Seconds | None = None
-        self._mark_news(self._me)
+        self._schedule_push(self._me)
 
     def set_peers(self, peers: Sequence[NodeName]) -> None:
-        """The cluster's members have changed: who is none any more is forgotten."""
+        """Update the set of peers, and drop all state about removed members."""
         self._names = sorted(name for name in dict.fromkeys(peers) if name != self._me)
-        stay = [self._me, *self._names]
+        members = [self._me, *self._names]
         for known in (self._records, self._pushes_left, self._replies_due):
-            for name in [name for name in known if name not in stay]:
+            for name in [name for name in known if name not in members]:
                 del known[name]
         for wanted in self._replies_due.values():
-            wanted[:] = [name for name in wanted if name in stay]
-        self._untried = [name for name in self._untried if name in stay]
-        self._mark_news(self._me)
+            wanted[:] = [name for name in wanted if name in members]
+        self._untried = [name for name in self._untried if name in members]
+        self._schedule_push(self._me)
 
-    # What this node has to say.
+    # Local updates.
 
     def update_self(
         self, state: NodeState | None = None, leads: int | None = None, in_flight: int | None = None
     ) -> None:
-        """Says what changed; None leaves a field. Small changes of load are left unsaid. `step` may be due earlier after it."""
+        """Update this node's record. None leaves a field unchanged, and small changes of load are ignored.
+
+        An update can make `step` due earlier.
+        """
         own = self._records[self._me]
         new_state = own.state if state is None else state
         new_leads = own.leads if leads is None else leads
@@ -101,26 +106,26 @@ class Gossip:
             own.state = new_state
             own.leads = new_leads
             own.in_flight = new_in_flight
-            self._say(own.version)
+            self._publish(own.version)
 
     def report_suspicion(self, name: NodeName, suspected_by: NodeName) -> bool:
-        """Spreads that `suspected_by` suspects a member; False: unknown, this node itself, or already suspected."""
+        """Spread a suspicion of a member. Return False if it is unknown, already suspected or this node."""
         record = self._records.get(name)
         if record is None or name == self._me or record.suspected_by:
             return False
         self._records[name] = suspected(record, suspected_by)
-        self._mark_news(name)
+        self._schedule_push(name)
         return True
 
-    def _say(self, above: int) -> None:
-        """Our next word, above a version that somebody has seen."""
+    def _publish(self, above: int) -> None:
+        """Publish this node's record with a version higher than `above`."""
         self._records[self._me].version = next_own_version(above)
-        self._mark_news(self._me)
+        self._schedule_push(self._me)
 
     # Rounds.
 
     def step(self, now: Seconds) -> GossipActions:
-        """Starts a round when one is due, and sends at once what peers asked for."""
+        """Start a round if one is due, and send the records that peers have requested."""
         if not self._names:
             return GossipActions()
         peers = sorted(self._replies_due)
@@ -133,12 +138,13 @@ class Gossip:
         return GossipActions(exchange, max(now, self._next_round_at()))
 
     def _next_round_at(self) -> Seconds:
-        # News that arrives in an idle time pulls the next round forward, but never closer than one interval.
+        # An update during an idle period brings the next round forward, but rounds stay at least one interval
+        # apart.
         factor = 1 if self._pushes_left else IDLE_FACTOR
         return (self._round_at or 0.0) + factor * self._interval
 
     def _choose(self, count: int) -> list[NodeName]:
-        """Peers at random, none again before all were tried: nobody is left out by bad luck (SWIM section 4.3)."""
+        """Choose peers in shuffled round-robin order, so that none is skipped (SWIM, section 4.3)."""
         chosen: list[NodeName] = []
         while len(chosen) < min(count, len(self._names)):
             if not self._untried:
@@ -164,15 +170,22 @@ class Gossip:
     # Messages.
 
     def on_exchange(self, request: ExchangeRequest, now: Seconds) -> ExchangeResponse:
-        """Takes in a peer's news and answers with what it lacks. The envelope's `from_node` names the peer."""
-        self._take_in(request.records)
-        told = {record.name for record in request.records}  # Only asked for membership, never iterated.
+        """Merge a peer's records.
+
+        Respond with the records that it lacks and the names of those wanted from it.
+        """
+        self._merge_records(request.records)
+        # This set is never iterated, so its order cannot affect determinism.
+        received = {record.name for record in request.records}
         theirs = {entry.name: age(entry) for entry in request.digests}
         self._refute(theirs.get(self._me))
         wanted = [
             name
             for name, their_age in sorted(theirs.items())
-            if name not in told and name != self._me and self._age_of(name) < their_age and self._admits(name)
+            if name not in received
+            and name != self._me
+            and self._age_of(name) < their_age
+            and self._admits(name)
         ]
         newer = [
             record
@@ -182,15 +195,15 @@ class Gossip:
         return ExchangeResponse(records=newer, wanted=wanted)
 
     def on_exchange_response(self, peer: NodeName, response: ExchangeResponse, now: Seconds) -> None:
-        """Takes in what the peer knows better; what it asked for goes out with the next `step`: call it."""
+        """Merge a peer's newer records. Call `step` afterwards to send the records that it requested."""
         if peer not in self._names:
             return
-        self._take_in(response.records)
+        self._merge_records(response.records)
         wanted = [name for name in dict.fromkeys(response.wanted) if name in self._records]
         if wanted:
             self._replies_due[peer] = wanted
 
-    def _take_in(self, records: Iterable[MemberRecord]) -> None:
+    def _merge_records(self, records: Iterable[MemberRecord]) -> None:
         for record in records:
             if record.name == self._me:
                 self._refute(age(record))
@@ -204,17 +217,17 @@ class Gossip:
         kept = MemberRecord()
         kept.CopyFrom(record)
         self._records[record.name] = kept
-        self._mark_news(record.name)
+        self._schedule_push(record.name)
 
     def _refute(self, heard: Age | None) -> None:
-        """Somebody has a newer record of us than we: a suspicion, or a word that we forgot. Ours goes above it.
+        """Publish a higher version if a peer has a newer record of this node, such as a suspicion.
 
-        Only within this incarnation. A later incarnation under our name is another life of this name; arguing with it
-        would never end, and which of the two may stay is not gossip's to decide.
+        This applies only within the current incarnation. A later incarnation is another process with this
+        node's name. Refuting it would never end, and gossip does not decide which of the two may stay.
         """
         own = self._records[self._me]
         if heard is not None and heard[0] == own.incarnation and own.version < heard[1] < VERSION_MAX:
-            self._say(heard[1])
+            self._publish(heard[1])
 
     # Bookkeeping.
 
@@ -225,13 +238,13 @@ class Gossip:
         record = self._records.get(name)
         return (0, -1) if record is None else age(record)
 
-    def _mark_news(self, name: NodeName) -> None:
+    def _schedule_push(self, name: NodeName) -> None:
         self._pushes_left[name] = PUSH_FACTOR * math.ceil(math.log2(len(self._names) + 2))
 
     # Queries.
 
     def member(self, name: NodeName) -> MemberRecord | None:
-        """What is known of one member: a copy; None: nothing."""
+        """Return a copy of a member's record, or None if there is none."""
         if name not in self._records:
             return None
         copy = MemberRecord()

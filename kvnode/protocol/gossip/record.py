@@ -1,15 +1,13 @@
-"""Which of two records about one member wins, and how a suspicion is said and refuted.
+"""The order of gossip records about one member, and the versions that express and refute suspicions.
 
-Owns the order of records and the meaning of `version`. Pure functions over `MemberRecord`; they never change an argument.
+The functions never modify their arguments. Records about one member are totally ordered, and a merge takes
+the greater. This is a semilattice join, so the result does not depend on how often or in which order records
+arrive (Shapiro et al., "Conflict-free replicated data types", SSS 2011, state-based objects).
 
-Records about one member are totally ordered, and merging takes the greater: a join of a semilattice, so it does not
-matter how often, in which order, or in which grouping records arrive (Shapiro et al., "Conflict-free replicated data
-types", SSS 2011, state-based objects).
-
-Within an incarnation a member's own words have even versions. A suspicion of the word `v` is the odd version `v | 1`:
-above the word that it doubts, below the member's next word, which refutes it (SWIM section 4.2, where the incarnation
-number does this). So a digest of (incarnation, version) alone shows that a suspicion is news, and no node but the member
-itself ever produces a version that the member could want to use.
+Within an incarnation, a member publishes even versions. A suspicion of version `v` has the odd version `v |
+1`. That is above the suspected record and below the member's next one, which refutes it (SWIM, section 4.2,
+uses the incarnation number for this). A digest of (incarnation, version) is therefore enough to detect a new
+suspicion, and no other node ever produces a version that the member could use.
 """
 
 from __future__ import annotations
@@ -28,10 +26,10 @@ from kvnode.invariant import invariant
 from kvnode.types import NodeName
 
 VERSION_MAX: Final = 1 << 62
-"""A version beyond is nonsense, and ignored, lest a member run out of numbers to refute it."""
+"""Records at or above this version are ignored, so that a member always has versions left to refute with."""
 
 Age = tuple[int, int]
-"""(incarnation, version): the part of a record's rank that digests carry."""
+"""The (incarnation, version) pair: the part of a record's rank that digests carry."""
 
 _SEVERITY: Final = {
     NODE_STATE_UNSPECIFIED: 0,
@@ -44,20 +42,20 @@ _Rank = tuple[int, int, int, int, int, str, str, str, int, int]
 
 
 def age(record: MemberRecord | MemberDigest) -> Age:
-    """How new a record or digest is; the greater is the newer."""
+    """Return the (incarnation, version) of a record or digest. Greater means newer."""
     return (record.incarnation, record.version)
 
 
 def digest(record: MemberRecord) -> MemberDigest:
-    """A record without its contents."""
+    """Return the digest of a record: its name, incarnation and version."""
     return MemberDigest(name=record.name, incarnation=record.incarnation, version=record.version)
 
 
 def _rank(record: MemberRecord) -> _Rank:
-    """A total order: every field takes part, so that equal ranks mean equal records.
+    """Return a record's rank in a total order. Every field takes part, so equal ranks mean equal records.
 
-    At the same age the graver word wins: to avoid a good node costs less than to use a bad one. What follows after the
-    suspicion only breaks ties between records that no correct member makes.
+    At the same version the more severe state wins, because avoiding a good node costs less than using a bad
+    one. The fields after the suspicion only break ties between records that no correct member produces.
     """
     return (
         record.incarnation,
@@ -74,13 +72,13 @@ def _rank(record: MemberRecord) -> _Rank:
 
 
 def merge(mine: MemberRecord, theirs: MemberRecord) -> MemberRecord:
-    """The record that wins: commutative, associative, idempotent. Both must be about the same member."""
+    """Return the greater of two records about one member. This is commutative, associative and idempotent."""
     invariant(mine.name == theirs.name, f"records of {mine.name} and {theirs.name} cannot be merged")
     return mine if _rank(mine) >= _rank(theirs) else theirs
 
 
 def suspected(record: MemberRecord, suspected_by: NodeName) -> MemberRecord:
-    """The record with a suspicion of its member's present word."""
+    """Return a copy of the record that is marked as suspected by `suspected_by`."""
     suspicion = MemberRecord()
     suspicion.CopyFrom(record)
     suspicion.version = record.version | 1
@@ -89,5 +87,5 @@ def suspected(record: MemberRecord, suspected_by: NodeName) -> MemberRecord:
 
 
 def next_own_version(known: int) -> int:
-    """The member's own version above `known`, which may be a suspicion: the next even number."""
+    """Return the next even version above `known`, which may be the version of a suspicion."""
     return (known | 1) + 1

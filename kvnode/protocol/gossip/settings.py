@@ -1,4 +1,4 @@
-"""What an operator may tune in gossip. Owns no behaviour."""
+"""The settings of the gossip protocol."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from kvnode.invariant import invariant
 
 @dataclass(frozen=True, slots=True)
 class GossipSettings:
-    """The `[gossip]` table."""
+    """The `[gossip]` section of the configuration."""
 
     interval_ms: int = 1000
-    """Between rounds while there is news; five times as long when there is none. News reaches n nodes within about
-    log2(n) rounds."""
+    """The interval between rounds while there are updates. It is five times longer when there are none.
+
+    An update reaches n nodes in about log2(n) rounds.
+    """
     fanout: int = 2
-    """Peers a round while there is news. More: faster and more robust against loss, and as much more traffic."""
+    """The number of peers per round while there are updates.
+
+    More is faster and more robust, but adds traffic.
+    """
 
     def __post_init__(self) -> None:
         invariant(self.interval_ms > 0, "interval_ms must be positive")

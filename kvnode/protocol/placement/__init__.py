@@ -1,5 +1,6 @@
-"""Which nodes hold which shard: how a cluster is founded, what operators may change, and which shard moves next.
+"""Shard placement: the initial cluster map, membership changes and rebalancing.
 
-Pure functions from one `ClusterMap` to the next; the leader of shard 0 calls them (docs/members.md, docs/protocols/members.md).
-Who votes in a shard is none of this package's business: the shard's own log says so.
+These are pure functions from one `ClusterMap` to the next, which the leader of shard 0 calls
+(docs/members.md, docs/protocols/members.md). The map only sets targets. Each shard's own log determines its
+voters.
 """

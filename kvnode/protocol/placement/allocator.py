@@ -1,7 +1,7 @@
-"""Deals shards to nodes: how many copies, on which nodes, and who is preferred to lead.
+"""Allocates shard replicas to nodes and chooses each shard's preferred leader.
 
-Replicas are chosen by rendezvous hashing (Thaler and Ravishankar 1998): another node takes over its part and moves nothing
-else.
+After zones and load, nodes are ranked by rendezvous hashing (Thaler and Ravishankar 1998), so a new node
+takes its share without moving other replicas.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from kvnode.types import NodeName, Shard
 
 
 class ReplicationFactor(NamedTuple):
-    """How many replicas a shard has."""
+    """The number of voting and non-voting replicas of a shard."""
 
     voters: int
     followers: int
 
 
 def copies(nodes: int, wanted: int) -> ReplicationFactor:
-    """What so many nodes can give a shard that shall have `wanted` copies.
+    """Return the replicas that `nodes` nodes can provide for a replication factor of `wanted`.
 
-    With fewer nodes than that the number of voters is odd: of two, either one that is down would stop the shard. The second
-    copy follows without a vote then.
+    With too few nodes the number of voters is made odd, because with two voters the loss of either stops the
+    shard. The remaining replica does not vote.
     """
     held = min(nodes, wanted)
     voters = held if held == wanted else held - (held + 1) % 2
@@ -33,7 +33,7 @@ def copies(nodes: int, wanted: int) -> ReplicationFactor:
 
 
 def weight(shard: Shard, name: NodeName) -> int:
-    """How much the shard wants to be on that node; the largest win."""
+    """Return the rendezvous hash of a shard and a node. The highest weight wins."""
     return xxhash.xxh3_64_intdigest(f"{shard}/{name}".encode())
 
 
@@ -44,8 +44,10 @@ def choose(
     holders: Sequence[NodeName],
     load: Mapping[NodeName, int],
 ) -> list[NodeName]:
-    """`count` of the `nodes` (name -> zone) for a shard: in different zones as long as there are some, then on those that hold
-    it already, then where there is the least, then by weight."""
+    """Choose `count` nodes for a shard from `nodes`, which maps names to zones.
+
+    The criteria are, in order: an unused zone, an existing replica, the lowest load, and the highest weight.
+    """
     chosen: list[NodeName] = []
     zones: dict[str, None] = {}
     while len(chosen) < min(count, len(nodes)):
@@ -67,16 +69,15 @@ def choose(
 def deal(
     nodes: Mapping[NodeName, str], shards: int, wanted: int
 ) -> list[tuple[tuple[NodeName, ...], tuple[NodeName, ...]]]:
-    """The voters and the followers of each shard of a new cluster; `nodes`: name -> zone. The same for whoever computes it, and
-    so even that nothing moves afterwards.
+    """Return the voters and non-voters of each shard of a new cluster. `nodes` maps names to zones.
 
-    Who of the voters is preferred to lead, the first, is dealt out so that nobody is for more than its share: each shard takes
-    its voter that is preferred least often so far.
+    The result is deterministic, and balanced enough that no rebalancing follows. The first voter is the
+    preferred leader. Each shard picks the voter that has been preferred least often so far.
     """
     voters, followers = copies(len(nodes), wanted)
     led = dict.fromkeys(sorted(nodes), 0)
     load = dict.fromkeys(sorted(nodes), 0)
-    dealt = []
+    allocation = []
     for shard in range(shards):
         holders = choose(shard, nodes, voters + followers, (), load)
         for name in holders:
@@ -84,5 +85,7 @@ def deal(
         voting = holders[:voters]
         preferred = min(voting, key=lambda name: (led[name], voting.index(name)))
         led[preferred] += 1
-        dealt.append(((preferred, *(name for name in voting if name != preferred)), tuple(holders[voters:])))
-    return dealt
+        allocation.append(
+            ((preferred, *(name for name in voting if name != preferred)), tuple(holders[voters:]))
+        )
+    return allocation

@@ -1,7 +1,7 @@
-"""What operators ask for, and what nodes report: a map and a change -> the next map, or why not.
+"""Computes the next cluster map from an operator's request or a node's report.
 
-Pure. What is refused here is refused at once, in words that say what to do; nothing hangs on what can never come. Every change
-may be repeated: the second time it says that it is so already.
+The functions are pure. A change that cannot complete is rejected at once, with advice, instead of hanging.
+Every change is idempotent: repeating it reports that it has already been made.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from kvnode.types import NodeName
 
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN
-SALVAGE = "start the nodes that hold the others, or restore them from their disks"
+SALVAGE = "start the nodes that hold the other replicas, or restore them from their disks"
 
 
 class JoinCandidate(NamedTuple):
-    """A node with an empty data directory that waits to be taken in."""
+    """A node with an empty data directory that is waiting to join."""
 
     uid: str
     address: str
@@ -42,18 +42,18 @@ class JoinCandidate(NamedTuple):
 
 
 class LivenessView(NamedTuple):
-    """What the leader of shard 0 knows of the nodes."""
+    """The nodes as seen by the leader of shard 0."""
 
     heard: frozenset[NodeName]
-    """Members that answer, this one too."""
+    """The members that respond, including this one."""
     waiting: Mapping[str, JoinCandidate]
-    """Nodes that wait, by their names."""
+    """The nodes that are waiting to join, by name."""
     level_max: int = 0
-    """The latest level that all of them understand."""
+    """The highest cluster version that all members support."""
 
 
 class MapUpdate(NamedTuple):
-    """The next map (the same one: nothing had to change), and what to say about it."""
+    """The next map, which is the same one if nothing had to change, and a message for the operator."""
 
     map: ClusterMap
     said: str
@@ -63,100 +63,106 @@ class MapUpdate(NamedTuple):
 def decide(
     cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView
 ) -> MapUpdate:
-    """An operator's wish. Raises `ChangeRefused`, `InvalidRequest`."""
+    """Apply an operator's request to the map. Raise `ChangeRefused` or `InvalidRequest` if it is rejected."""
     kind = request.WhichOneof("change")
     if kind == "add":
         return _add(cluster_map, request.add, view)
     if kind == "replace":
         return _replace(cluster_map, request.replace, view)
     if kind == "drain":
-        return _let_go(cluster_map, request.drain.name, request.drain.copies, DRAIN, view)
+        return _drain_or_remove(cluster_map, request.drain.name, request.drain.copies, DRAIN, view)
     if kind == "remove":
-        return _let_go(cluster_map, request.remove.name, request.remove.copies, REMOVE, view)
+        return _drain_or_remove(cluster_map, request.remove.name, request.remove.copies, REMOVE, view)
     if kind == "copies":
-        return _keep_copies(cluster_map, request.copies)
+        return _set_replication_factor(cluster_map, request.copies)
     if kind == "finish_upgrade":
         return _finish_upgrade(cluster_map, view.level_max)
-    raise InvalidRequest("change", "none is named: add, replace, drain, remove or copies")
+    raise InvalidRequest(
+        "change", "missing; set one of add, replace, drain, remove, copies or finish_upgrade"
+    )
 
 
-def admitted(cluster_map: ClusterMap, come: members_pb2.Admission) -> ClusterMap:
-    """An invited node has come: from now on this data directory is that member."""
-    following = successor(cluster_map)
-    member = next((one for one in following.members if one.name == come.name), None)
-    if member is None or member.uid not in ("", come.uid):
-        raise ChangeRefused(f"{come.name} is not invited any more")
-    member.uid = come.uid
-    member.zone = come.zone
-    member.address = come.address or member.address
-    return following
+def admitted(cluster_map: ClusterMap, admission: members_pb2.Admission) -> ClusterMap:
+    """Return the map in which an invited member is bound to the data directory that has joined."""
+    next_map = successor(cluster_map)
+    member = next((other for other in next_map.members if other.name == admission.name), None)
+    if member is None or member.uid not in ("", admission.uid):
+        raise ChangeRefused(f"{admission.name} is no longer invited; add it again with `kvctl node add`")
+    member.uid = admission.uid
+    member.zone = admission.zone
+    member.address = admission.address or member.address
+    return next_map
 
 
 def readdressed(cluster_map: ClusterMap, new_address: members_pb2.Admission) -> ClusterMap:
-    """Return the map with a member's new address; the same map if it has that address or does not have that member.
+    """Return the map with a member's new address, or the same map if it is unchanged or the member is
+    unknown.
 
-    Two members may have one address for a while, as when nodes swap addresses and report one after the other.
+    Two members may share an address for a while, as when nodes swap addresses and report one after the other.
     """
-    following = successor(cluster_map)
-    for member in following.members:
-        if (member.name, member.uid) == (
-            new_address.name,
-            new_address.uid,
-        ) and member.address != new_address.address:
+    next_map = successor(cluster_map)
+    for member in next_map.members:
+        is_same = member.name == new_address.name and member.uid == new_address.uid
+        if is_same and member.address != new_address.address:
             member.address = new_address.address
-            return following
+            return next_map
     return cluster_map
 
 
 def moved(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replicas) -> ClusterMap:
-    """A shard's log says, committed, who holds it now."""
-    following = successor(cluster_map)
-    place = following.shards[shard]
-    place.now.CopyFrom(replicas)
-    if place.next == replicas:
-        place.ClearField("next")
-    return following
+    """Return the map with the replicas that a shard has committed in its log."""
+    next_map = successor(cluster_map)
+    placement = next_map.shards[shard]
+    placement.now.CopyFrom(replicas)
+    if placement.next == replicas:
+        placement.ClearField("next")
+    return next_map
 
 
 def abandoned(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replicas) -> ClusterMap:
-    """The map without a shard's move to these; the same one if it does not move there."""
+    """Return the map without the shard's move to `replicas`, or the same map if there is no such move."""
     if cluster_map.shards[shard].next != replicas:
         return cluster_map
-    following = successor(cluster_map)
-    following.shards[shard].ClearField("next")
-    return following
+    next_map = successor(cluster_map)
+    next_map.shards[shard].ClearField("next")
+    return next_map
 
 
 def restored(cluster_map: ClusterMap) -> ClusterMap:
-    """The map without `restoring`, once each shard has the voters that the members can give, the invited ones too."""
-    holders = sum(one.plan == HOLDS for one in cluster_map.members)
+    """Return the map with `restoring` cleared once every shard has all its voters. Invited members count."""
+    holders = sum(other.plan == HOLDS for other in cluster_map.members)
     awaited = copies(holders, cluster_map.copies).voters
     if not cluster_map.restoring or any(len(shard.now.voters) < awaited for shard in cluster_map.shards):
         return cluster_map
-    following = successor(cluster_map)
-    following.restoring = False
-    return following
+    next_map = successor(cluster_map)
+    next_map.restoring = False
+    return next_map
 
 
 def may_be_forgotten(cluster_map: ClusterMap) -> list[NodeName]:
-    """Members that shall go, and hold nothing any more. One that lives says so itself: it may have something to hand on."""
+    """Return the members that are being removed and have no replicas left.
+
+    A live member reports its own departure, because it may still have pending writes to hand off.
+    """
     return [
-        one.name for one in cluster_map.members if one.plan == REMOVE and not held_by(cluster_map, one.name)
+        other.name
+        for other in cluster_map.members
+        if other.plan == REMOVE and not held_by(cluster_map, other.name)
     ]
 
 
 def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
-    """The map without a member that may be forgotten; the same one if it may not."""
+    """Return the map without a removable member, or the same map if the member is not removable."""
     if name not in may_be_forgotten(cluster_map):
         return cluster_map
-    following = successor(cluster_map)
-    kept = [one for one in following.members if one.name != name]
-    del following.members[:]
-    following.members.extend(kept)
-    return following
+    next_map = successor(cluster_map)
+    kept = [other for other in next_map.members if other.name != name]
+    del next_map.members[:]
+    next_map.members.extend(kept)
+    return next_map
 
 
-# ---- an operator's wishes ---------------------------------------------------------------------------------------------------
+# ---- operator requests -------------------------------------------------------------------------------------
 
 
 def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) -> MapUpdate:
@@ -164,163 +170,173 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
     if member is not None and member.plan != REMOVE:
         if add.address not in ("", member.address):
             raise ChangeRefused(
-                f"{member.name} is a member at {member.address} already: to move it, restart it with the new node.advertise; "
-                "to add another node, choose another name"
+                f"{member.name} is already a member at {member.address}: to move it, restart it with "
+                "the new node.advertise; to add another node, choose another name"
             )
         if member.plan == HOLDS:
-            return MapUpdate(cluster_map, f"{member.name} is a member already")
-        following = successor(cluster_map)
-        next(one for one in following.members if one.name == member.name).plan = HOLDS
-        return MapUpdate(following, f"{member.name} takes shards again")
+            return MapUpdate(cluster_map, f"{member.name} is already a member")
+        next_map = successor(cluster_map)
+        next(other for other in next_map.members if other.name == member.name).plan = HOLDS
+        return MapUpdate(next_map, f"{member.name} takes shards again")
     if not re.fullmatch(limits.NODE_NAME, add.name):
-        raise InvalidRequest("add.name", f"{add.name[:64]!r} is no name that a node's configuration may have")
+        raise InvalidRequest("add.name", f"{add.name[:64]!r} is not a valid node name")
     waiting = view.waiting.get(add.name)
     address = add.address or (waiting.address if waiting else "")
     if not address:
-        raise InvalidRequest("add.address", f'say where {add.name} will be reached: "host:port"')
+        raise InvalidRequest("add.address", f'missing; give the address of {add.name} as "host:port"')
     try:
         address = host_and_port(address)
     except InvalidAddress as error:
         raise InvalidRequest("add.address", str(error)) from error
-    for one in cluster_map.members:
-        if one.address == address and one.plan != REMOVE:
-            raise ChangeRefused(f"{address} is {one.name} already")
+    for other in cluster_map.members:
+        if other.address == address and other.plan != REMOVE:
+            raise ChangeRefused(f"{address} is already the address of {other.name}")
     if len(cluster_map.members) >= limits.NODES_MAX:
         raise ChangeRefused(
             f"the cluster has {len(cluster_map.members)} members; the maximum is {limits.NODES_MAX}"
         )
-    following, name = _invite(cluster_map, add.name, address, waiting)
+    next_map, name = _invite(cluster_map, add.name, address, waiting)
     said = f"{name} joins" if waiting else f"{name} is invited: it joins when it starts"
-    holders = sum(one.plan == HOLDS for one in following.members)
+    holders = sum(other.plan == HOLDS for other in next_map.members)
     shards = len(cluster_map.shards)
-    few = (
-        (f"{holders} nodes, {shards} shards: {holders - shards} will lead nothing",)
+    warnings = (
+        (f"{holders} nodes, {shards} shards: {holders - shards} will not lead any shard",)
         if holders > shards
         else ()
     )
-    return MapUpdate(following, said, few)
+    return MapUpdate(next_map, said, warnings)
 
 
 def _invite(
     cluster_map: ClusterMap, node: str, address: str, waiting: JoinCandidate | None
 ) -> tuple[ClusterMap, NodeName]:
-    following = successor(cluster_map)
-    name = next_name(following, node)
-    take_name(following, name)
-    newcomer = waiting or JoinCandidate("", address)
-    following.members.add(name=name, address=address, uid=newcomer.uid, zone=newcomer.zone)
-    return following, name
+    next_map = successor(cluster_map)
+    name = next_name(next_map, node)
+    take_name(next_map, name)
+    candidate = waiting or JoinCandidate("", address)
+    next_map.members.add(name=name, address=address, uid=candidate.uid, zone=candidate.zone)
+    return next_map, name
 
 
 def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: LivenessView) -> MapUpdate:
-    lost = _known(cluster_map, "replace.name", replace.name)
+    lost = _require_member(cluster_map, "replace.name", replace.name)
     former = [
-        one for one in cluster_map.members if one.plan == REMOVE and node_of(one.name) == node_of(lost.name)
+        other
+        for other in cluster_map.members
+        if other.plan == REMOVE and node_of(other.name) == node_of(lost.name)
     ]
     if lost.name in view.heard and former:
-        return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
+        return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     if lost.name in view.heard:
-        raise ChangeRefused(f"{lost.name} answers and has its data: drain it instead")
+        raise ChangeRefused(f"{lost.name} is running and has its data: drain it instead")
     if lost.plan == REMOVE:
-        return MapUpdate(cluster_map, f"{lost.name} is being replaced already")
+        return MapUpdate(cluster_map, f"{lost.name} is already being replaced")
     by = "" if replace.by == node_of(lost.name) else replace.by
-    # (Unless that one is lost, too, before it got anything: another directory waits then.)
+    # The exception is a replacement that was itself lost before it received any shard, in which case another
+    # empty data directory is waiting.
     if (
         former
         and not held_by(cluster_map, lost.name)
         and not by
         and not (lost.uid and node_of(lost.name) in view.waiting)
     ):
-        return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
+        return MapUpdate(cluster_map, f"{former[-1].name} is already being replaced")
     _check_majorities(cluster_map, lost.name, view)
-    if by and (taker := member_of(cluster_map, by)) is not None and taker.plan != REMOVE:
-        following = successor(cluster_map)
-        said = f"{taker.name} takes the place of {lost.name}"
-        next(one for one in following.members if one.name == taker.name).plan = HOLDS
+    if by and (replacement := member_of(cluster_map, by)) is not None and replacement.plan != REMOVE:
+        next_map = successor(cluster_map)
+        said = f"{replacement.name} replaces {lost.name}"
+        next(other for other in next_map.members if other.name == replacement.name).plan = HOLDS
     else:
         node = by or node_of(lost.name)
         waiting = view.waiting.get(node)
         if waiting is None and by:
             raise ChangeRefused(
-                f"{node} is no member, and does not wait to be one: start it, or add it first"
+                f"{node} is not a member and is not waiting to join: start it, or add it first"
             )
-        following, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
-        said = f"{name} takes the place of {lost.name}"
+        next_map, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
+        said = f"{name} replaces {lost.name}"
         if waiting is None:
             said += f": start {node} with an empty data directory"
-    next(one for one in following.members if one.name == lost.name).plan = REMOVE
-    return MapUpdate(following, said)
+    next(other for other in next_map.members if other.name == lost.name).plan = REMOVE
+    return MapUpdate(next_map, said)
 
 
-def _let_go(
+def _drain_or_remove(
     cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: LivenessView
 ) -> MapUpdate:
-    member = _known(cluster_map, "name", name)
+    member = _require_member(cluster_map, "name", name)
     if member.plan in (plan, REMOVE):
         what = "removed" if member.plan == REMOVE else "drained"
         return MapUpdate(
             cluster_map,
-            f"{member.name} is being {what} already"
+            f"{member.name} is already being {what}"
             if held_by(cluster_map, member.name)
             else f"{member.name} is {what}",
         )
     if wanted > limits.ACKS_MAX:
-        raise InvalidRequest("copies", f"{wanted}; a shard has 1 to {limits.ACKS_MAX}")
-    following = successor(cluster_map)
-    following.copies = wanted or cluster_map.copies
-    holders = [one.name for one in cluster_map.members if one.plan == HOLDS and one.uid]
-    left = [one for one in holders if one != member.name]
+        raise InvalidRequest("copies", f"{wanted}; the replication factor must be 1 to {limits.ACKS_MAX}")
+    next_map = successor(cluster_map)
+    next_map.copies = wanted or cluster_map.copies
+    holders = [other.name for other in cluster_map.members if other.plan == HOLDS and other.uid]
+    left = [other for other in holders if other != member.name]
     before = copies(len(holders), cluster_map.copies)
-    after = copies(len(left), following.copies)
+    after = copies(len(left), next_map.copies)
     if not left:
         raise ChangeRefused(f"{member.name} is the last node that holds data: add another one first")
     if not wanted and after.voters < before.voters:
         raise ChangeRefused(
-            f"{before.voters} copies need {before.voters} nodes and {len(left)} would be left: add one first, or say "
-            f"--copies {after.voters}"
+            f"{before.voters} replicas need {before.voters} nodes, but only {len(left)} would be left: "
+            f"add a node first, or pass --replication-factor {after.voters}"
         )
     _check_majorities(cluster_map, member.name, view)
-    changed = next(one for one in following.members if one.name == member.name)
+    changed = next(other for other in next_map.members if other.name == member.name)
     changed.plan = plan
-    verb = "is removed" if plan == REMOVE else "is empty, and stays a member,"
-    return MapUpdate(following, f"{member.name} {verb} as soon as its shards have moved")
+    verb = "will be removed" if plan == REMOVE else "will be empty, but still a member,"
+    return MapUpdate(next_map, f"{member.name} {verb} as soon as its shards have moved")
 
 
-def _keep_copies(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
+def _set_replication_factor(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     if not 1 <= wanted <= limits.ACKS_MAX:
-        raise InvalidRequest("copies", f"{wanted}; a shard has 1 to {limits.ACKS_MAX}")
+        raise InvalidRequest("copies", f"{wanted}; the replication factor must be 1 to {limits.ACKS_MAX}")
     if wanted == cluster_map.copies:
-        return MapUpdate(
-            cluster_map, f"each shard has {wanted} copies already, or as many as there are nodes for"
-        )
-    following = successor(cluster_map)
-    following.copies = wanted
-    holders = sum(one.plan == HOLDS and bool(one.uid) for one in following.members)
-    few = (f"there are {holders} nodes: more copies come with more nodes",) if holders < wanted else ()
-    return MapUpdate(following, f"each shard gets {wanted} {'copies' if wanted > 1 else 'copy'}", few)
+        return MapUpdate(cluster_map, f"the replication factor is already {wanted}")
+    next_map = successor(cluster_map)
+    next_map.copies = wanted
+    holders = sum(other.plan == HOLDS and bool(other.uid) for other in next_map.members)
+    warnings = (
+        (f"there are only {holders} nodes: add nodes to get more replicas",) if holders < wanted else ()
+    )
+    return MapUpdate(
+        next_map, f"each shard gets {wanted} {'replicas' if wanted > 1 else 'replica'}", warnings
+    )
 
 
 def _finish_upgrade(cluster_map: ClusterMap, level_max: int) -> MapUpdate:
     if cluster_map.level >= level_max:
-        return MapUpdate(cluster_map, f"there is no upgrade to finish: all is of level {cluster_map.level}")
-    following = successor(cluster_map)
-    following.level += 1
+        return MapUpdate(
+            cluster_map, f"there is no upgrade to finish: the cluster version is {cluster_map.level}"
+        )
+    next_map = successor(cluster_map)
+    next_map.level += 1
     return MapUpdate(
-        following,
-        f"the cluster is of level {following.level} now: nodes with the release before cannot join any more",
+        next_map,
+        f"the cluster version is now {next_map.level}: nodes with the previous release can no longer join",
     )
 
 
-def _known(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMember:
+def _require_member(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMember:
     member = member_of(cluster_map, name)
     if member is None:
-        names = ", ".join(one.name for one in cluster_map.members)
+        names = ", ".join(other.name for other in cluster_map.members)
         raise InvalidRequest(field, f"{name[:64]!r} is not a member; the members are {names}")
     return member
 
 
 def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: LivenessView) -> None:
-    """A shard decides by itself who leaves it: it needs its majority for that, and one afterwards."""
+    """Raise `ChangeRefused` unless each shard of `without` has a live majority, both now and without it.
+
+    A shard commits its own configuration changes, so it needs a majority to remove a replica.
+    """
     stuck = []
     missing = dict[NodeName, None]()
     for number in held_by(cluster_map, without):
@@ -329,11 +345,12 @@ def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: Liveness
         if without not in voters or len(voters) == 1:
             if without in voters and without not in view.heard:
                 raise ChangeRefused(
-                    f"shard {number} has no copy but that of {without}, which does not answer: {SALVAGE}"
+                    f"the only voting replica of shard {number} is on {without}, "
+                    f"which does not answer: {SALVAGE}"
                 )
             continue
         if len(answering) < majority(len(voters)):
-            left = f"shard {number} has {len(answering)} of {len(voters)} copies left, and nobody can decide"
+            left = f"shard {number} has no majority, with {len(answering)} of {len(voters)} replicas left"
             raise ChangeRefused(f"{left}: {SALVAGE}")
         others = [name for name in answering if name != without]
         if len(others) < majority(len(voters)) and len(others) < len(voters) - 1:
@@ -344,6 +361,7 @@ def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: Liveness
     if stuck:
         names = " and ".join(missing)
         raise ChangeRefused(
-            f"{names} {'are' if len(missing) > 1 else 'is'} down: without {without}, shards {', '.join(stuck)} would have no "
-            f"majority. Start {names}, or replace {'them' if len(missing) > 1 else 'it'}"
+            f"{names} {'are' if len(missing) > 1 else 'is'} down: without {without}, "
+            f"shards {', '.join(stuck)} would have no majority. "
+            f"Start {names}, or replace {'them' if len(missing) > 1 else 'it'}"
         )

@@ -1,4 +1,4 @@
-"""What a `ClusterMap` says, and the first one of a new cluster."""
+"""Creates, queries and validates a `ClusterMap`, which lists the members and each shard's replicas."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ FIRST_EPOCH = 1
 HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
 REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
 LIFE = "~"
-"""Between a node's name and the number of its data directory; no configuration can say it."""
+"""Separates a node's name from the number of its data directory. It is not allowed in configured names."""
 
 
 class InitialMember(NamedTuple):
-    """A node that founds a cluster."""
+    """A node that takes part in bootstrapping a cluster."""
 
     address: str
     uid: str
@@ -28,7 +28,7 @@ class InitialMember(NamedTuple):
 def found(
     founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int
 ) -> ClusterMap:
-    """The first map. `history`: 64 random bits, which tell this cluster from any other one under its name."""
+    """Return a new cluster's map. `history` is its generation: 64 random bits that identify the cluster."""
     first = ClusterMap(epoch=FIRST_EPOCH, history=history, copies=copies, level=level, taken=sorted(founders))
     for name, founder in sorted(founders.items()):
         first.members.add(name=name, address=founder.address, uid=founder.uid, zone=founder.zone)
@@ -38,25 +38,26 @@ def found(
 
 
 def node_of(name: NodeName) -> str:
-    """The node's name in its configuration: of the member n3~2 it is n3."""
+    """Return a member's configured node name, such as n3 for the member n3~2."""
     return name.partition(LIFE)[0]
 
 
 def member_of(cluster_map: ClusterMap, name: NodeName) -> members_pb2.MapMember | None:
-    """The member of that name; of a node's name, its latest life."""
-    found = [one for one in cluster_map.members if name in (one.name, node_of(one.name))]
+    """Return the member with this name. For a node name, fall back to the node's latest member."""
+    found = [other for other in cluster_map.members if name in (other.name, node_of(other.name))]
     return next(
-        (one for one in found if one.name == name and one.plan != REMOVE), found[-1] if found else None
+        (other for other in found if other.name == name and other.plan != REMOVE),
+        found[-1] if found else None,
     )
 
 
 def member_with(cluster_map: ClusterMap, uid: str) -> members_pb2.MapMember | None:
-    """The member with that data directory."""
-    return next((one for one in cluster_map.members if one.uid == uid), None)
+    """Return the member whose data directory has this uid, if any."""
+    return next((other for other in cluster_map.members if other.uid == uid), None)
 
 
 def next_name(cluster_map: ClusterMap, node: str) -> NodeName:
-    """The name of a new data directory of the node: n3, then n3~2, n3~3; none comes twice (invariant 22)."""
+    """Return a never-used member name for a node's new data directory: n3, n3~2, n3~3 (invariant 22)."""
     latest = next((name for name in cluster_map.taken if node_of(name) == node), None)
     if latest is None:
         return node
@@ -64,65 +65,71 @@ def next_name(cluster_map: ClusterMap, node: str) -> NodeName:
 
 
 def take_name(cluster_map: ClusterMap, name: NodeName) -> None:
-    """Remembers the name as the latest of its node."""
-    names = [one for one in cluster_map.taken if node_of(one) != node_of(name)]
+    """Record `name` as the latest member name of its node."""
+    names = [other for other in cluster_map.taken if node_of(other) != node_of(name)]
     del cluster_map.taken[:]
     cluster_map.taken.extend([*names, name])
 
 
 def replicas_of(shard: members_pb2.MapShard) -> dict[NodeName, None]:
-    """Everybody who holds the shard, or shall."""
+    """Return the members that host the shard now or will host it after its current move."""
     return dict.fromkeys([*shard.now.voters, *shard.now.followers, *shard.next.voters, *shard.next.followers])
 
 
 def wanted(shard: members_pb2.MapShard) -> members_pb2.Replicas:
-    """Who shall hold the shard."""
+    """Return the shard's target replicas, which are the current ones unless it is moving."""
     return shard.next if shard.HasField("next") else shard.now
 
 
 def is_in_vain(cluster_map: ClusterMap, shard: Shard) -> bool:
-    """Whether the shard shall move to a member that shall go itself by now."""
-    place = cluster_map.shards[shard]
-    stay = [one.name for one in cluster_map.members if one.plan == HOLDS]
-    here = [*place.now.voters, *place.now.followers]
-    return any(name not in stay and name not in here for name in [*place.next.voters, *place.next.followers])
+    """Return True if the shard is moving to a member that is now being drained or removed."""
+    placement = cluster_map.shards[shard]
+    staying = [other.name for other in cluster_map.members if other.plan == HOLDS]
+    here = [*placement.now.voters, *placement.now.followers]
+    return any(
+        name not in staying and name not in here
+        for name in [*placement.next.voters, *placement.next.followers]
+    )
 
 
 def held_by(cluster_map: ClusterMap, name: NodeName) -> list[Shard]:
-    """The shards that the member holds, or shall."""
+    """Return the shards that the member hosts now or will host after the current moves."""
     return [number for number, shard in enumerate(cluster_map.shards) if name in replicas_of(shard)]
 
 
 def successor(cluster_map: ClusterMap) -> ClusterMap:
-    """A copy with the next epoch, to be changed."""
-    following = ClusterMap()
-    following.CopyFrom(cluster_map)
-    following.epoch += 1
-    return following
+    """Return a copy of the map with the next epoch, for the caller to modify."""
+    next_map = ClusterMap()
+    next_map.CopyFrom(cluster_map)
+    next_map.epoch += 1
+    return next_map
 
 
 def validate_map(cluster_map: ClusterMap, shards: int) -> str | None:
-    """Why no cluster of so many shards can have this map; None: it can."""
+    """Return the reason why the map is invalid for a cluster with `shards` shards, or None if it is valid."""
     names = dict.fromkeys(member.name for member in cluster_map.members)
     if not 0 < cluster_map.epoch < 1 << 62 or not cluster_map.history or not cluster_map.copies:
-        return f"epoch {cluster_map.epoch} of founding {cluster_map.history}, with {cluster_map.copies} copies, is none"
+        return (
+            f"invalid cluster map: epoch={cluster_map.epoch}, generation={cluster_map.history}, "
+            f"replication_factor={cluster_map.copies} (none may be 0, and the epoch must be below 2^62)"
+        )
     if len(cluster_map.shards) != shards:
-        return f"it has {len(cluster_map.shards)} shards, the cluster has {shards}"
+        return f"the map has {len(cluster_map.shards)} shards, the cluster has {shards}"
     if not names or "" in names or len(names) != len(cluster_map.members):
-        return "each member is listed once, by its name"
+        return "the map must list at least one member, each with a unique, non-empty name"
     for number, shard in enumerate(cluster_map.shards):
         if not shard.now.voters or (shard.HasField("next") and not shard.next.voters):
-            return f"nobody votes in shard {number}"
-        if strangers := [name for name in replicas_of(shard) if name not in names]:
-            return f"shard {number} is held by {strangers[0][:64]!r}, who is no member"
+            return f"shard {number} has no voters"
+        if unknown := [name for name in replicas_of(shard) if name not in names]:
+            return f"shard {number} has a replica on {unknown[0][:64]!r}, which is not a member"
     return None
 
 
 def receivers(cluster_map: ClusterMap) -> list[NodeName]:
-    """Members to which a shard is being copied."""
+    """Return the members that are receiving a new replica."""
     return [
         name
-        for place in cluster_map.shards
-        for name in (*place.next.voters, *place.next.followers)
-        if name not in place.now.voters and name not in place.now.followers
+        for placement in cluster_map.shards
+        for name in (*placement.next.voters, *placement.next.followers)
+        if name not in placement.now.voters and name not in placement.now.followers
     ]

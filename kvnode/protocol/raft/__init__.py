@@ -1,1 +1,4 @@
-"""Raft for one shard: elections, log replication, read index, leadership transfer (Ongaro 2014)."""
+"""Raft for one shard: elections, log replication, ReadIndex, membership changes and leadership transfer.
+
+Section and figure numbers in this package refer to Ongaro, "Consensus: Bridging Theory and Practice", 2014.
+"""

@@ -1,7 +1,8 @@
-"""Elections: pre-vote (section 9.6), votes (section 3.4), and who may refuse them.
+"""Raft elections: pre-vote (section 9.6), voting (section 3.4) and leader stickiness (section 4.2.3).
 
-Pre-vote and the voters' loyalty to a leader they hear go together: without pre-vote a cut-off node returns with a higher
-term and deposes a good leader; without loyalty it wins promises from those who hear the leader still.
+Pre-vote and leader stickiness need each other. Without pre-vote, a partitioned node returns with a higher
+term and deposes a healthy leader. Without stickiness, it wins pre-votes from voters that still hear the
+leader.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ if TYPE_CHECKING:
 
 
 def become_pre_candidate(r: Raft, now: Seconds) -> None:
-    """Asks whether an election could be won; term and vote stay."""
+    """Start a pre-vote, which tests whether an election could be won. The term and vote stay unchanged."""
     leader_history.on_leader_forgotten(r)
     r.role = Role.PRE_CANDIDATE
     r.leader = ""
-    _ask(r, now, term=r.term + 1, pre_vote=True, transfer=False)
+    _request_votes(r, now, term=r.term + 1, pre_vote=True, transfer=False)
 
 
 def become_candidate(r: Raft, now: Seconds, transfer: bool = False) -> None:
-    """A new term, a vote for itself; both durable before the requests' answers can count (see `on_vote`)."""
+    """Start an election in a new term. The candidate cannot win until its own vote is durable."""
     leader_history.on_leader_forgotten(r)
     if transfer:
         leader_history.on_handed_over(r, r.term + 1, now)
@@ -36,10 +37,10 @@ def become_candidate(r: Raft, now: Seconds, transfer: bool = False) -> None:
     r.term = r.term + 1
     r.vote = r.me
     r.campaigns += 1
-    _ask(r, now, term=r.term, pre_vote=False, transfer=transfer)
+    _request_votes(r, now, term=r.term, pre_vote=False, transfer=transfer)
 
 
-def _ask(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: bool) -> None:
+def _request_votes(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: bool) -> None:
     r.votes.clear()
     r.reset_election_deadline(now)
     for voter in r.voters:
@@ -58,46 +59,47 @@ def _ask(r: Raft, now: Seconds, term: int, pre_vote: bool, transfer: bool) -> No
 
 
 def on_request_vote(r: Raft, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
-    """RequestVote, receiver's rules (figure 3.1), with pre-vote and loyalty."""
+    """Handle RequestVote by the receiver's rules of figure 3.1, with pre-vote and leader stickiness."""
     candidate = request.message.from_node
-    loyal = r.hears_leader(now) and not request.leadership_transfer
+    is_sticky = r.hears_leader(now) and not request.leadership_transfer
     last = (request.last_log_term, request.last_log_index)
     up_to_date = r.log.is_up_to_date(request.last_log_index, request.last_log_term) and last >= r.floor
     answer = election_pb2.RequestVoteResponse(shard=r.shard, pre_vote=request.pre_vote)
     if request.pre_vote:
-        answer.granted = request.term > r.term and up_to_date and not loyal
+        answer.granted = request.term > r.term and up_to_date and not is_sticky
         answer.term = request.term if answer.granted else r.term
-    elif request.term >= r.term and not (loyal and request.term > r.term):
+    elif request.term >= r.term and not (is_sticky and request.term > r.term):
         if request.term > r.term:
             r.become_follower(request.term, "", now)
             if request.leadership_transfer:
                 leader_history.on_handed_over(r, request.term, now)
-        # Whether the candidate votes, or this replica does, is no question here: its own configuration may be the older one,
-        # and a learner that refused could keep a shard without a leader (section 4.2.1; etcd issue 10998).
+        # Do not check whether the candidate or this replica is a voter. This replica's configuration may be
+        # outdated, and a learner that refused could leave the shard without a leader (section 4.2.1, etcd
+        # issue 10998).
         answer.granted = up_to_date and r.vote in ("", candidate)
         answer.term = r.term
         if answer.granted:
             r.vote = candidate
             r.reset_election_deadline(now)
     else:
-        # A voter that hears its leader does not even adopt the term (section 4.2.3).
+        # A voter that still hears its leader does not even adopt the higher term (section 4.2.3).
         answer.term = r.term
     r.out_answers.append(Answer(token, answer))
 
 
 def on_vote(r: Raft, voter: str, answer: election_pb2.RequestVoteResponse, now: Seconds) -> None:
-    """Counts an answer to the current question; answers to an older one are void."""
-    asked = r.term + 1 if answer.pre_vote else r.term
+    """Count a response to the current vote or pre-vote. Ignore grants for any other term."""
+    requested_term = r.term + 1 if answer.pre_vote else r.term
     role = Role.PRE_CANDIDATE if answer.pre_vote else Role.CANDIDATE
-    if r.role is not role or voter not in r.voters or (answer.granted and answer.term != asked):
+    if r.role is not role or voter not in r.voters or (answer.granted and answer.term != requested_term):
         return
-    # A grant is not taken back: a late refusal of an older question must not hide it.
+    # A grant is final, so a delayed rejection of an older request must not overwrite it.
     r.votes[voter] = answer.granted or r.votes.get(voter, False)
     _maybe_win(r, now)
 
 
 def on_own_vote_durable(r: Raft, now: Seconds) -> None:
-    """The candidate's own vote counts once it is on disk, as anybody's (invariant 1)."""
+    """Check for a win now that the candidate's own vote is durable and therefore counts (invariant 1)."""
     _maybe_win(r, now)
 
 

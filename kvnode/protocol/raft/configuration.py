@@ -1,9 +1,9 @@
-"""Who votes in a shard, and who only follows: what counts as a majority, also while the members change.
+"""Raft configurations: a shard's voters and learners, and what counts as a quorum.
 
-A change of voters is joint consensus (Ongaro 2014, section 4.3): from the entry that begins it until the one that ends it, both
-the old and the new voters must agree, each with a majority of their own. So two groups that can each decide always share a
-voter, whatever is changed at once (invariant 5). A configuration is in force from the moment its entry is in the log, committed
-or not; one that is removed from the log again brings back the one before.
+Voters change by joint consensus (section 4.3). From the entry that starts a change to the entry that ends it,
+every decision needs a majority of the old voters and a majority of the new voters. Any two quorums therefore
+intersect, however many voters change at once (invariant 5). A configuration takes effect as soon as its entry
+is in the log, committed or not. If that entry is truncated, the previous configuration applies again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvnode.protocol.raft.quorum import majority
 from kvnode.types import Entry, Index, NodeName
 
 ENTRY_CONFIGURATION: Final = int(replication_pb2.ENTRY_KIND_CONFIGURATION)
-"""Kind of an entry whose `Command` is a `ConfigureCommand`."""
+"""The kind of an entry whose `Command` is a `ConfigureCommand`."""
 
 
 class Configuration(NamedTuple):
@@ -24,18 +24,18 @@ class Configuration(NamedTuple):
 
     voters: tuple[NodeName, ...]
     outgoing: tuple[NodeName, ...] = ()
-    """While voters change: those of before, who must agree too."""
+    """In a joint configuration, the old voters. Otherwise empty."""
     learners: tuple[NodeName, ...] = ()
-    """Get the log, and count for nothing (invariant 23)."""
+    """Replicas that receive the log but never count towards a quorum (invariant 23)."""
 
     @property
     def sides(self) -> tuple[tuple[NodeName, ...], ...]:
-        """Groups of voters that must each agree with a majority."""
+        """The groups of voters that each need their own majority."""
         return (self.voters, self.outgoing) if self.outgoing else (self.voters,)
 
     @property
     def electorate(self) -> tuple[NodeName, ...]:
-        """Everybody who votes, the new voters first."""
+        """All voters of both groups, the new voters first."""
         return (
             (*self.voters, *(name for name in self.outgoing if name not in self.voters))
             if self.outgoing
@@ -44,51 +44,51 @@ class Configuration(NamedTuple):
 
     @property
     def replicas(self) -> tuple[NodeName, ...]:
-        """Everybody who gets the log."""
+        """All voters and learners."""
         return (*self.electorate, *self.learners)
 
     def has_won(self, votes: Mapping[NodeName, bool]) -> bool:
-        """Whether a majority of each side says yes."""
+        """Return True if a majority of every group has granted its vote."""
         return all(sum(votes.get(name, False) for name in side) >= majority(len(side)) for side in self.sides)
 
     def has_lost(self, votes: Mapping[NodeName, bool]) -> bool:
-        """Whether a majority of a side says no."""
+        """Return True if a majority of any group has refused its vote."""
         return any(
             sum(not votes.get(name, True) for name in side) >= majority(len(side)) for side in self.sides
         )
 
     def to_command(self) -> replication_pb2.ConfigureCommand:
-        """As it stands in the log, and in the store."""
+        """Return the form in which the log and the store hold this configuration."""
         return replication_pb2.ConfigureCommand(
             voters=self.voters, outgoing=self.outgoing, learners=self.learners
         )
 
     @classmethod
     def of(cls, command: replication_pb2.ConfigureCommand) -> Configuration:
-        """What a log or a store says."""
+        """Return the configuration that a command describes."""
         return cls(tuple(command.voters), tuple(command.outgoing), tuple(command.learners))
 
 
 class Configurations:
-    """Those that a log holds, with the one that it begins with; the last is in force."""
+    """The initial configuration of a log and those in its entries. The last one is in effect."""
 
     def __init__(self, index: Index, first: Configuration, entries: Iterable[Entry]) -> None:
-        """`first` was in force at `index`; `entries` follow it."""
+        """Start with `first`, which was in effect at `index`, and add those in later `entries`."""
         self._known: list[tuple[Index, Configuration]] = [(index, first)]
         self.on_appended([entry for entry in entries if entry.index > index])
 
     @property
     def last(self) -> Configuration:
-        """The one in force."""
+        """The configuration in effect."""
         return self._known[-1][1]
 
     @property
     def last_index(self) -> Index:
-        """Where it stands in the log."""
+        """The log index of the configuration in effect."""
         return self._known[-1][0]
 
     def on_appended(self, entries: Sequence[Entry]) -> bool:
-        """Whether another one is in force now."""
+        """Add the configurations among new entries. Return True if there were any."""
         found = False
         for entry in entries:
             if entry.kind == ENTRY_CONFIGURATION:
@@ -98,13 +98,15 @@ class Configurations:
         return found
 
     def on_truncated(self, first_removed: Index) -> bool:
-        """Whether another one is in force now that the entries from `first_removed` on are gone."""
+        """Drop the configurations from index `first_removed` on. Return True if there were any."""
         count = len(self._known)
         while len(self._known) > 1 and self._known[-1][0] >= first_removed:
             self._known.pop()
         return len(self._known) < count
 
     def on_applied(self, index: Index) -> None:
-        """What was replaced up to `index` can never come back."""
+        """Drop the configurations that were replaced at or before `index`, since no truncation can restore
+        them.
+        """
         while len(self._known) > 1 and self._known[1][0] <= index:
             self._known.pop(0)

@@ -1,12 +1,17 @@
-"""One shard's Raft: the state that all roles share, what every message does to the term, and who is in which role.
+"""The Raft state of one shard: term, vote, log, commit index and role, and the dispatch of events.
 
-Owns term, vote, log and commit index. Never applies an entry, never does I/O, has no clock: `now` comes with every event,
-randomness from the injected generator. What a role does is in `follower`, `candidate` and `leader`, a function an event.
+The core does not apply entries, do I/O or read a clock. Every event carries `now`, and randomness comes from
+the injected generator. The modules `follower`, `candidate` and `leader` hold the behaviour of each role.
 
-Invariants (numbers of docs/guarantees.md): nothing that depends on term, vote or entries leaves as an *answer* before they
-are durable (1); an entry is committed only when a majority, and this node, holds it durably, and only through an entry of
-the leader's own term (2); a strong read is released only behind an entry of this term and a round that started after the
-read arrived (3); a leader that no majority answers steps down, and nobody campaigns without the promise of a majority (4).
+Invariants, numbered as in docs/guarantees.md:
+
+- 1: A response that depends on the term, the vote or entries is sent only after they are durable.
+- 2: An entry is committed only when it is durable on a majority, and only through an entry of the leader's
+  own term. It is applied only when it is also durable on this node.
+- 3: A strong read is released only after an entry of this term is committed and a majority has acknowledged a
+  heartbeat round that started after the read arrived.
+- 4: A leader that no majority responds to steps down. A replica starts an election only after winning a
+  pre-vote, or when the leader transfers leadership to it.
 """
 
 from __future__ import annotations
@@ -27,38 +32,44 @@ from kvnode.protocol.raft.role import Role
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Shard, Term
 
 CAMPAIGNS_SKIPPED_MAX: Final = 4
-"""The election timeouts that a replica lets pass before each campaign while a majority cannot call it. It campaigns in the end,
-because the others may be unable to lead for reasons that it cannot see, such as full disks."""
+"""The election timeouts that a replica skips before each campaign while a majority cannot call it.
+
+It campaigns eventually, because the others may be unable to lead for reasons it cannot see, such as full
+disks.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class RaftSettings:
-    """Durations in seconds, as docs/protocols/election.md and the configuration's [election] explain them."""
+    """Raft's tuning parameters. Durations are in seconds, and docs/protocols/election.md explains them."""
 
     election_timeout_min: Seconds = 0.8
-    """A voter that heard its leader within this refuses other candidates; also the earliest campaign."""
+    """The earliest time to campaign. A voter that heard its leader this recently rejects other candidates."""
     election_timeout_max: Seconds = 1.6
-    """A follower campaigns at the latest after this; a leader without a majority's answers steps down after it."""
+    """The latest time to campaign. A leader steps down after this long without responses from a majority."""
     campaign_step: Seconds = 0.12
-    """When the leader's node is FAILED, the k-th replica campaigns k steps after the earliest moment."""
+    """The delay between the campaigns of successive replicas after the leader's node is declared FAILED."""
     probe_retry: Seconds = 0.5
-    """A probe whose answer got lost is sent again after this."""
+    """The time after which an unanswered probe is sent again."""
     rebalance_after: Seconds = 5.0
-    """A leader that is not the preferred one hands over when the preferred one has been well for this long; 0: never."""
+    """The time for which the preferred leader must be healthy to get leadership back. 0 disables this."""
     leader_lease: bool = False
     clock_drift_max: float = 0.01
     append_size_bytes_max: int = 1024 * 1024
     append_ahead_entries_max: int = 4096
-    """Entries sent to a follower and not acknowledged yet."""
+    """The maximum number of unacknowledged entries in flight to one follower."""
 
     @property
     def transfer_within(self) -> Seconds:
-        """For so long proposals wait for a successor to catch up; then the leader goes on, and who wanted that asks again."""
+        """The time that a transfer's target has to catch up. Proposals wait during this time."""
         return self.election_timeout_min / 4
 
 
 class Raft:
-    """Feed it with `on_…`, then take what is due: the `out_…` lists, `hard_state_due()`, `entries_due()`."""
+    """The Raft state machine of one replica.
+
+    Call the `on_*` methods, then drain the `out_*` lists, `hard_state_due()` and `entries_due()`.
+    """
 
     def __init__(
         self,
@@ -74,18 +85,23 @@ class Raft:
         applied: Index = 0,
         floor: tuple[Term, Index] = (0, 0),
     ) -> None:
-        """`configuration` was in force at the entry `applied`; the log may hold later ones. `term_start` makes the data of a
-        leader's first entry. `floor`: where this node's log of the shard ended once, before it gave the shard away: it votes as
-        if it had that log still."""
+        """Create a follower from its recovered state.
+
+        Args:
+            configuration: The configuration in effect at index `applied`. The log may hold later ones.
+            term_start: Returns the data of a new leader's first entry.
+            floor: The last term and index of an earlier replica of this shard that was removed from this
+                node. The replica votes as if it still had that log.
+        """
         self.shard = shard
         self.me = me
         self.log = log
         self.floor = floor
         self.configurations = Configurations(applied, configuration, log.slice(log.first_index, 1 << 62))
         self.configuration = self.configurations.last
-        """Who votes, and who only follows: the last one in the log."""
+        """The configuration in effect, which is the last one in the log."""
         self.voters = self.configuration.electorate
-        """Everybody who votes."""
+        """All voters, including the outgoing ones of a joint configuration."""
         self.settings = settings
         self.rng = rng
         self.term_start = term_start
@@ -94,17 +110,20 @@ class Raft:
         self.commit: Index = max(log.offset, min(hard_state.commit, log.last_index))
         self.role = Role.FOLLOWER
         self.leader: NodeName = ""
-        # A restarted voter has forgotten whom it promised to follow: it keeps the longest promise it can have made.
+        # A restarted voter does not know when it last heard a leader. It assumes just now, which honours any
+        # leader lease that relies on it.
         self.leader_heard_at: Seconds = now if hard_state.term else float("-inf")
         self.leader_node_failed = False
         self.term_without_lease: Term | None = None
-        """The latest whose leader has said that it takes none."""
+        """The latest term whose leader has announced that it uses no leader lease."""
         self.last_leader = leader_history.LastLeader(now)
         self.holds_commit = False
-        """As leader it commits nothing for a moment: a backup is cut."""
-        self.disk_stalled = self.disk_full = self.leaving = False
+        """While this is set, the leader does not advance the commit index."""
+        self.disk_stalled = False
+        self.disk_full = False
+        self.leaving = False
         self.is_unreachable = False
-        """A majority of the voters cannot call this node, and one of them could lead."""
+        """True if a majority of the voters cannot call this node and one of them could lead."""
         self._campaigns_skipped = 0
         self.votes: dict[NodeName, bool] = {}
         self.progress: dict[NodeName, Progress] = {}
@@ -113,10 +132,12 @@ class Raft:
         self.led_since: Seconds = 0.0
         self.transfer: leader.Transfer | None = None
         self.successor_told = False
-        """Leader: somebody was told to campaign in this term."""
+        """True once this leader has sent TimeoutNow in its current term."""
         self.preferred_well_since: Seconds | None = None
-        self.campaigns = self.wins = 0
-        """Elections since the start: those that it began, and those that it won."""
+        self.campaigns = 0
+        """The number of elections started since startup."""
+        self.wins = 0
+        """The number of elections won since startup."""
         self.commit_news_at: Seconds | None = None
         self.out_send: list[Send] = []
         self.out_answers: list[Answer] = []
@@ -131,17 +152,17 @@ class Raft:
         self.deadline: Seconds = 0.0
         self.reset_election_deadline(now)
 
-    # ---- what is due ------------------------------------------------------------------------------------------------
+    # ---- persistence ---------------------------------------------------------------------------------------
 
     def hard_state_due(self) -> HardState | None:
-        """Term and vote if they changed since the last call."""
+        """Return the hard state if the term or the vote has changed since the last call."""
         if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:
             return None
         self._hard_state_saved = HardState(self.term, self.vote, self.commit)
         return self._hard_state_saved
 
     def entries_due(self) -> list[Entry]:
-        """Entries that were not handed out for writing yet."""
+        """Return the entries that have not yet been returned for writing."""
         if self._entries_saved >= self.log.last_index:
             return []
         due = self.log.slice(self._entries_saved + 1, 1 << 62)
@@ -149,11 +170,13 @@ class Raft:
         return due
 
     def save_again(self, after: Index) -> None:
-        """Hand out all entries behind `after` for writing once more, so that their earlier records can be deleted."""
+        """Make `entries_due` return the entries after `after` again, so that their old records can be
+        deleted.
+        """
         self._entries_saved = min(self._entries_saved, after)
 
     def on_durable(self, index: Index, term: Term, hard_term: Term, now: Seconds) -> None:
-        """Everything handed out for writing up to entry (index, term) and hard state `hard_term` is on disk."""
+        """Record that the entries up to (index, term) and the hard state of `hard_term` are durable."""
         self._durable_term = max(self._durable_term, hard_term)
         if index:
             self.log.on_durable(index, term)
@@ -164,24 +187,24 @@ class Raft:
 
     @property
     def applicable(self) -> Index:
-        """Entries up to here may be applied: committed, and durable on this node (invariant 2)."""
+        """The highest index that may be applied: committed, and durable on this node (invariant 2)."""
         return min(self.commit, self.log.stable)
 
     def replicates(self, peer: NodeName) -> bool:
-        """Leader: whether the peer's log is known to match, so that appends follow each other without a doubt."""
+        """Return True if the peer's log is known to match this leader's, so that appends can be pipelined."""
         progress = self.progress.get(peer)
         return progress is not None and progress.mode is Mode.REPLICATE
 
     @property
     def term_durable(self) -> bool:
-        """Whether the current term is on disk."""
+        """True if the current term is durable."""
         return self._durable_term >= self.term
 
-    # ---- roles ------------------------------------------------------------------------------------------------------
+    # ---- roles ---------------------------------------------------------------------------------------------
 
     def become_follower(self, term: Term, leader_name: NodeName, now: Seconds) -> None:
-        """A higher term, or a leader in this one. Forgets the vote only with the term."""
-        invariant(term >= self.term, f"shard {self.shard}: term goes back from {self.term} to {term}")
+        """Become a follower in `term`. The vote is cleared only if the term increases."""
+        invariant(term >= self.term, f"shard {self.shard}: the term decreases from {self.term} to {term}")
         was_leader = self.role is Role.LEADER
         if term > self.term:
             self.term = term
@@ -198,49 +221,61 @@ class Raft:
         self.reset_election_deadline(now)
 
     def step_down(self, now: Seconds) -> None:
-        """Leader: follows nobody in the same term, so that pending reads and transfers end and others may lead."""
+        """Stop leading without changing the term, which ends pending reads and any transfer."""
         self.become_follower(self.term, "", now)
 
     def reset_election_deadline(self, now: Seconds) -> None:
-        """Section 3.4's randomized time-out; the preferred leader draws from the earliest quarter."""
+        """Draw a randomized election timeout (section 3.4).
+
+        The preferred leader draws from the first quarter.
+        """
         settings = self.settings
         spread = settings.election_timeout_max - settings.election_timeout_min
         if self.voters and self.voters[0] == self.me:
             spread /= 4
-        # Not before its own promise to the leader ends (`hears_leader`): a candidate votes for itself.
+        # A candidate votes for itself, so it must not campaign before its own stickiness ends
+        # (`has_live_leader`).
         self.deadline = (
             now + settings.election_timeout_min * (1 + settings.clock_drift_max) + self.rng.random() * spread
         )
 
     def defer_first_campaign(self) -> None:
-        """Give the preferred leader of a new shard time to win the first election. Call this once, before the replica runs.
+        """Give a new shard's preferred leader time to win the first election. Call this once, before running.
 
-        The founding node starts its timers up to a second before the other nodes, and would otherwise win most shards. Two
-        election timeouts cover that delay and one failed attempt. Safety does not depend on it: a timer may always be late.
+        The bootstrapping node starts its timers up to a second before the other nodes, and would otherwise
+        win most shards. Two election timeouts cover that delay and one failed attempt. Safety does not depend
+        on this, because a timer may always be late.
         """
         if self.term == 0 and self.voters and self.voters[0] != self.me:
             self.deadline += 2 * self.settings.election_timeout_max
 
     def hears_leader(self, now: Seconds) -> bool:
-        """Whether this voter is bound to a leader: it leads, or it heard its leader within the least time-out."""
+        """Return True if this replica leads, or heard its leader so recently that it rejects other
+        candidates.
+        """
         if self.role is Role.LEADER:
             return True
         return now < self.loyal_until(is_released=self.is_released)
 
     @property
     def is_released(self) -> bool:
-        """Whether its loyalty protects nothing: the leader's node is FAILED, and no lease counts on it."""
+        """True if stickiness may end early, because the leader's node is FAILED and no leader lease relies on
+        it.
+        """
         return self.leader_node_failed and self.term_without_lease == self.term
 
     def loyal_until(self, *, is_released: bool) -> Seconds:
-        """Who is released still waits for half of the time, in which the other voters notice the failure too."""
-        loyalty = self.settings.election_timeout_min * (1 + self.settings.clock_drift_max)
-        return self.leader_heard_at + (loyalty / 2 if is_released else loyalty)
+        """Return the time at which leader stickiness ends.
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+        A released voter still waits half of the period, so that the other voters can notice the failure too.
+        """
+        stickiness = self.settings.election_timeout_min * (1 + self.settings.clock_drift_max)
+        return self.leader_heard_at + (stickiness / 2 if is_released else stickiness)
+
+    # ---- events --------------------------------------------------------------------------------------------
 
     def on_time(self, now: Seconds) -> None:
-        """The deadline passed, or may have."""
+        """Run the timers that are due. It is safe to call this before `deadline`."""
         if self.role is Role.LEADER:
             leader.on_time(self, now)
         elif now >= self.deadline:
@@ -253,57 +288,63 @@ class Raft:
                 self._campaigns_skipped = 0
                 candidate.become_pre_candidate(self, now)
                 if now < (usual := self.loyal_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
-                    follower.campaign_early(
-                        self, self.last_leader.name, usual
-                    )  # Again, should the others not be released.
+                    # Try again at the usual time, in case the other voters are not released.
+                    follower.campaign_early(self, self.last_leader.name, usual)
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica could lead: it has its own vote, its disk takes entries, and it is here to stay."""
+        """True if this replica can vote for itself, its disk accepts writes, and its node is not stopping."""
         has_own_vote = self.me in self.voters and (self.log.last_term, self.log.last_index) >= self.floor
         return has_own_vote and not (self.disk_stalled or self.disk_full or self.leaving)
 
     def on_leaving(self, now: Seconds) -> None:
-        """Its node stops: it may lead until somebody else does, and follows and votes to the end, but campaigns no more.
+        """Stop campaigning because the node is shutting down. The replica still leads, follows and votes.
 
-        Otherwise a leadership that it has just given away, or one that a leader which has not heard of the stop gives it, would
-        be its again when it ends, and the shard without a leader until others have missed it for an election time-out.
+        Otherwise it could win back a leadership that it has just transferred, or accept one from a leader
+        that does not know of the shutdown. The shard would then have no leader for an election timeout after
+        the exit.
         """
         self.leaving = True
         if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
             self.become_follower(self.term, "", now)
 
     def on_disk_full(self, full: bool) -> None:
-        """The disk takes no entries now (or does again). A leader stays one, since reads need no disk; the driver hands its
-        leadership to a follower that has space."""
+        """Record whether the disk is full.
+
+        A leader stays leader, because reads need no disk space. The node transfers leadership to a follower
+        that has space.
+        """
         self.disk_full = full
 
     def on_disk_stalled(self, stalled: bool, now: Seconds) -> None:
-        """Writes hang, or no longer: such a node must not lead (invariant 6)."""
+        """Record whether disk writes are stalled. A leader with a stalled disk steps down (invariant 6)."""
         self.disk_stalled = stalled
         if stalled and self.role is Role.LEADER:
             self.step_down(now)
 
     def on_node_failed(self, node: NodeName, now: Seconds) -> None:
-        """The failure detector says FAILED. It moves the campaign forward, and may shorten loyalty: `is_released`."""
+        """Campaign early if the leader's node is declared FAILED.
+
+        This may also shorten stickiness (`is_released`).
+        """
         if node == self.leader and self.role is Role.FOLLOWER:
             self.leader_node_failed = True
             follower.campaign_early(self, node, max(now, self.loyal_until(is_released=self.is_released)))
         leader_history.on_node_failed(self, node)
 
     def on_request_vote(self, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
-        """Another replica asks for a vote, or for the promise of one."""
+        """Handle a vote or pre-vote request."""
         candidate.on_request_vote(self, request, token, now)
 
     def on_vote(self, voter: NodeName, answer: election_pb2.RequestVoteResponse, now: Seconds) -> None:
-        """A vote, or the promise of one."""
+        """Handle a vote or pre-vote response."""
         if answer.term > self.term and not (answer.pre_vote and answer.granted):
             self.become_follower(answer.term, "", now)
             return
         candidate.on_vote(self, voter, answer, now)
 
     def on_timeout_now(self, request: election_pb2.TimeoutNowRequest, now: Seconds) -> bool:
-        """The leader wants this replica to lead (section 3.10). Answers whether it campaigns upon that."""
+        """Handle a leadership transfer to this replica (section 3.10). Return True if it campaigns."""
         campaigns = request.term == self.term and self.role is Role.FOLLOWER and self.may_campaign
         if campaigns:
             candidate.become_candidate(self, now, transfer=True)
@@ -312,9 +353,10 @@ class Raft:
     def on_append(
         self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
     ) -> None:
-        """A leader's entries."""
+        """Handle an AppendEntries request."""
         if append.term < self.term:
-            # No index: it says nothing about the logs. Its sender may lead again by now, in the very term answered here.
+            # Omit the index, because this rejection says nothing about the logs. By the time it arrives, its
+            # receiver may be leader again in the very term that it carries.
             self.out_answers.append(
                 Answer(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term))
             )
@@ -325,14 +367,17 @@ class Raft:
     def on_append_result(
         self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
     ) -> None:
-        """A follower's answer to an append."""
+        """Handle an AppendEntries response."""
         if result.term > self.term:
             self.become_follower(result.term, "", now)
         elif self.role is Role.LEADER and result.term == self.term and sender in self.progress:
             leader.on_append_result(self, sender, result, now)
 
     def on_lead(self, sender: NodeName, lead: failure_detection_pb2.ShardLead, now: Seconds) -> bool:
-        """A leader's heartbeat for this shard. Answers whether this node follows it, in a term that is durable."""
+        """Handle a leader's heartbeat.
+
+        Return True if this replica follows that leader and the term is durable.
+        """
         if lead.term < self.term:
             return False
         self._follow(sender, lead.term, now)
@@ -348,14 +393,14 @@ class Raft:
         sent_at: Seconds,
         now: Seconds,
     ) -> None:
-        """A follower's answer to a heartbeat that was sent at `sent_at`."""
+        """Handle a follower's response to the heartbeat that was sent at `sent_at`."""
         if ack.term > self.term:
             self.become_follower(ack.term, "", now)
         elif self.role is Role.LEADER and ack.accepted and ack.term == self.term and sender in self.progress:
             leader.on_lead_ack(self, sender, round_, sent_at, now)
 
     def on_snapshot_installed(self, index: Index, term: Term, configuration: Configuration) -> None:
-        """The store holds a snapshot up to (index, term), durably, and the configuration in force there."""
+        """Reset the log to a durably installed snapshot that ends at (index, term) with `configuration`."""
         self.log.reset(index, term)
         self.configurations = Configurations(
             index, configuration, self.log.slice(self.log.first_index, 1 << 62)
@@ -365,17 +410,21 @@ class Raft:
         self._entries_saved = min(max(self._entries_saved, index), self.log.last_index)
 
     def on_snapshot_offered(self, sender: NodeName, term: Term, now: Seconds) -> bool:
-        """A leader sends a snapshot: whether to take it."""
+        """Return True if a snapshot from `sender` should be accepted, and follow `sender` if so."""
         if term < self.term:
             return False
         self._follow(sender, term, now)
         return True
 
     def truncate(self, first_removed: Index) -> None:
-        """Removes entries that a leader's log contradicts; never a committed one."""
+        """Remove the entries from `first_removed` on, which conflict with the leader's.
+
+        None may be committed.
+        """
         invariant(
             first_removed > self.commit,
-            f"shard {self.shard}: entry {first_removed} is committed (up to {self.commit}) and contradicted",
+            f"shard {self.shard}: cannot truncate at entry {first_removed}, which is committed "
+            f"(the commit index is {self.commit})",
         )
         self.log.truncate(first_removed)
         self._entries_saved = min(self._entries_saved, self.log.last_index)
@@ -383,8 +432,7 @@ class Raft:
             self._on_configured()
 
     def append(self, entries: list[Entry]) -> None:
-        """Adds entries to the log. Who votes may be another one from there on (section 4.1: not only once that is
-        committed)."""
+        """Append entries. A configuration among them takes effect before it commits (section 4.1)."""
         self.log.append(entries)
         if self.configurations.on_appended(entries):
             self._on_configured()

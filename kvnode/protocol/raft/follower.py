@@ -1,4 +1,4 @@
-"""What a follower does: keeps its log equal to the leader's, and campaigns early when the leader's node has failed."""
+"""The Raft follower: replicates the leader's log, and campaigns early when the leader's node has failed."""
 
 from __future__ import annotations
 
@@ -13,13 +13,17 @@ if TYPE_CHECKING:
 
 
 def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> None:
-    """AppendEntries, receiver's rules 2 to 5 (figure 3.1). The answer waits until the entries are durable."""
+    """Handle AppendEntries by receiver rules 2 to 5 of figure 3.1.
+
+    The response is sent once the entries are durable.
+    """
     previous = append.previous_index
     log = r.log
     result = replication_pb2.ShardAppendResult()
     result.shard = r.shard
     result.term = r.term
-    # Entries up to the offset are applied and flushed: they match any leader's log (Leader Completeness, section 3.6.3).
+    # Entries up to the offset are committed, so they match the log of any leader (Leader Completeness,
+    # section 3.6.3).
     skip = max(0, log.offset - previous)
     matches = skip > 0 or log.term(previous) == append.previous_term
     if not matches:
@@ -39,7 +43,10 @@ def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> No
 
 
 def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: int) -> None:
-    """Rules 3 and 4: only a *contradicting* entry removes what follows; a late, shorter append changes nothing."""
+    """Apply rules 3 and 4.
+
+    Only a conflicting entry truncates the log, so a delayed, shorter append is harmless.
+    """
     log = r.log
     incoming = append.entries
     for position in range(skip, len(incoming)):
@@ -54,16 +61,16 @@ def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: 
 
 
 def on_commit(r: Raft, index: Index) -> None:
-    """The leader committed up to `index`, and the log matches the leader's that far."""
+    """Advance the commit index. The log must be known to match the leader's up to `index`."""
     if index > r.commit:
         r.commit = min(index, r.log.last_index)
 
 
 def campaign_early(r: Raft, failed: NodeName, earliest: Seconds) -> None:
-    """The leader's node is FAILED: campaign as soon as voters may grant it, one replica after the other.
+    """Bring the election deadline forward because the leader's node is FAILED.
 
-    Voters refuse while they are loyal (section 4.2.3), so asking before `earliest` is pointless.
-    The steps keep two replicas from splitting the vote.
+    Voters reject candidates until their leader stickiness ends (section 4.2.3), so there is no point in
+    campaigning before `earliest`. The replicas are staggered to avoid a split vote.
     """
     others = [voter for voter in r.voters if voter != failed]
     rank = others.index(r.me) if r.me in others else len(others)

@@ -1,7 +1,7 @@
-"""What a leader does: feeds followers, commits, serves read indexes, hands leadership over, and doubts itself.
+"""The Raft leader: log replication, commitment, ReadIndex, leadership transfer and check-quorum.
 
-A leader that a majority has not answered for the greatest election time-out steps down (check-quorum): it may be alone with
-clients that believe in it.
+A leader steps down if no majority has responded for the maximum election timeout (check-quorum). It may be
+partitioned together with clients that still send it requests.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ T = TypeVar("T", int, float)
 
 CLOSE_ENTRIES_MAX: Final = 1_000
 SHORT_RETRY: Final[Seconds] = 0.05
-"""The pause before the next append after a broken connection, or after a follower has taken only some of the entries."""
+"""The pause before the next append after a broken connection or a partly accepted append."""
 COMMIT_NEWS_DELAY: Final[Seconds] = 0.01
-"""How long a new commit index waits for an append to travel with, before followers hear of it by an empty one."""
+"""The time a new commit index waits to be piggybacked on an append before an empty append carries it."""
 
 
 class ReadReady:
-    """A read that may be served once `index` is applied; index None: leadership was lost first."""
+    """A read that may be served once `index` is applied. The index is None if leadership was lost first."""
 
     __slots__ = ("index", "token")
 
@@ -45,21 +45,23 @@ class ReadReady:
 
 @dataclass(slots=True)
 class PendingRead:
-    """A strong read that waits for a heartbeat round which starts after it."""
+    """A strong read that waits for a heartbeat round that starts after its arrival."""
 
     token: Any
     index: Index | None
-    """The commit index on arrival; None until an entry of this term is committed (section 6.4, step 1)."""
+    """The commit index on arrival, or None if no entry of this term was committed yet (section 6.4, step 1).
+    """
     round: int | None = None
-    """None: no round has started since it arrived."""
+    """The first heartbeat round that started after the read arrived, or None if none has started."""
 
 
 @dataclass(slots=True)
 class Transfer:
-    """Leadership on its way to `to`; proposals wait meanwhile (section 3.10), and no longer than `until`.
+    """A leadership transfer in progress. Proposals wait until it ends, at most until `until` (section 3.10).
 
-    Before the successor is told, giving up costs nothing, so that comes soon. Afterwards the leader is more patient: with
-    proposals of the meantime its log would be ahead of the successor's, whose campaign would still depose it, and fail.
+    Before TimeoutNow is sent, aborting costs nothing, so the deadline is short. Afterwards the leader waits
+    longer. New proposals would put its log ahead of the target's, whose campaign would then depose the leader
+    and still fail.
     """
 
     to: NodeName
@@ -68,7 +70,9 @@ class Transfer:
 
 
 def become_leader(r: Raft, now: Seconds) -> None:
-    """Wins: an entry of the own term commits what earlier terms left (section 3.6.2)."""
+    """Become leader and append an entry of the new term, which commits earlier terms' entries (section
+    3.6.2).
+    """
     r.role = Role.LEADER
     r.leader = r.me
     r.wins += 1
@@ -78,7 +82,7 @@ def become_leader(r: Raft, now: Seconds) -> None:
     r.successor_told = False
     r.preferred_well_since = None
     r.progress = {}
-    _follow_configuration(r, now)
+    _sync_progress(r, now)
     r.term_start_index = r.log.last_index + 1
     r.append([Entry(r.term_start_index, r.term, ENTRY_COMMAND, r.term_start())])
     r.round_wanted = True
@@ -88,7 +92,7 @@ def become_leader(r: Raft, now: Seconds) -> None:
 
 
 def on_deposed(r: Raft) -> None:
-    """No longer leader: reads that wait must go elsewhere."""
+    """Clear the leader's state and fail its pending reads."""
     r.out_reads.extend(ReadReady(read.token, None) for read in r.reads)
     r.reads.clear()
     r.progress.clear()
@@ -99,7 +103,7 @@ def on_deposed(r: Raft) -> None:
 
 
 def propose(r: Raft, commands: Sequence[bytes], now: Seconds) -> Index:
-    """Appends commands to the log; answers the first one's index. Only for a leader that is not handing over."""
+    """Append commands to the log and return the first one's index. No transfer may be in progress."""
     first = r.log.last_index + 1
     r.append([Entry(first + i, r.term, ENTRY_COMMAND, data) for i, data in enumerate(commands)])
     _want_appends(r)
@@ -107,27 +111,33 @@ def propose(r: Raft, commands: Sequence[bytes], now: Seconds) -> Index:
 
 
 def may_configure(r: Raft) -> bool:
-    """Whether the shard's replicas may change now: one change at a time, and none before an entry of the own term is committed
-    (Ongaro's correction of section 4.1: two leaders' changes could otherwise both count)."""
+    """Return True if a configuration change may start now.
+
+    Only one change may be in progress, and none may start before an entry of this term is committed.
+    Otherwise the changes of two leaders could both take effect (Ongaro's correction to section 4.1).
+    """
     return r.transfer is None and has_committed_in_term(r) and r.configurations.last_index <= r.commit
 
 
 def configure(r: Raft, command: bytes, now: Seconds) -> None:
-    """Puts another configuration into the log, which is in force at once. Only where `may_configure`; only for a leader that
-    votes in what it ends (others could win no election until this entry has reached them)."""
+    """Append a configuration, which takes effect at once. `may_configure` must be true.
+
+    Only a leader that remains a voter may leave a joint configuration. Otherwise no other replica could win
+    an election until this entry had reached it.
+    """
     invariant(
         may_configure(r),
-        f"shard {r.shard}: a second change of its replicas begins before the first has ended",
+        f"shard {r.shard}: a configuration change started while none is allowed",
     )
     r.append([Entry(r.log.last_index + 1, r.term, ENTRY_CONFIGURATION, command)])
-    _follow_configuration(r, now)
+    _sync_progress(r, now)
     _want_appends(r)
     maybe_commit(r, now)
 
 
-def _follow_configuration(r: Raft, now: Seconds) -> None:
-    """Feeds exactly those who have the log now."""
-    # Who is new has as much time to answer as a leader that was just elected.
+def _sync_progress(r: Raft, now: Seconds) -> None:
+    """Track the progress of exactly the replicas in the current configuration."""
+    # For check-quorum, a new replica gets as much time to respond as all replicas get after an election.
     fresh = [name for name in r.configuration.replicas if name != r.me and name not in r.progress]
     for name in fresh:
         r.progress[name] = Progress(next=r.log.last_index + 1, acked_at=now)
@@ -137,7 +147,10 @@ def _follow_configuration(r: Raft, now: Seconds) -> None:
 
 
 def reached(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
-    """What a majority of the voters has reached: of both sides, while the configuration is joint. Learners do not count."""
+    """Return the highest value that a majority has reached, in both groups if the configuration is joint.
+
+    Learners do not count.
+    """
     progress = r.progress
     return min(
         reached_by_majority([own if name == r.me else by(progress[name]) for name in side])
@@ -146,7 +159,7 @@ def reached(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
 
 
 def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardAppend | None:
-    """The next append for a peer whose pipeline has room; None when there is nothing to say now."""
+    """Return the next append for a peer whose pipeline has capacity, or None if there is nothing to send."""
     progress = r.progress.get(peer)
     if (
         progress is None
@@ -155,7 +168,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     ):
         return None
     if progress.next <= r.log.offset:
-        # What the follower needs next is cut (Ongaro 2014, chapter 5): only a snapshot helps.
+        # The entries that the follower needs have been compacted, so it needs a snapshot (chapter 5).
         progress.mode = Mode.SNAPSHOT
         r.out_snapshot_to.append(peer)
         return None
@@ -164,7 +177,8 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
         progress.next <= r.log.last_index
         and progress.next - progress.match <= r.settings.append_ahead_entries_max
     ):
-        # A peer that is gone is asked again and again, and lacks more each time: one entry tells as much as all of them.
+        # A peer that is down is probed repeatedly and falls further behind. One entry is enough for a
+        # repeated probe.
         is_repeated = progress.mode is Mode.PROBE and progress.waiting
         entries = r.log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
     if (
@@ -176,7 +190,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     previous = progress.next - 1
     append = shard_append(r.shard, r.term, previous, r.log.term(previous) or 0, r.commit, entries)
     progress.commit_sent = r.commit
-    if r.commit_news_at is not None and all(one.commit_sent == r.commit for one in r.progress.values()):
+    if r.commit_news_at is not None and all(other.commit_sent == r.commit for other in r.progress.values()):
         r.commit_news_at = None
     if progress.mode is Mode.PROBE:
         progress.waiting = True
@@ -190,7 +204,7 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
 
 
 def on_append_failed(r: Raft, peer: NodeName, now: Seconds) -> None:
-    """The connection broke: what was on its way may be lost. Find the match anew."""
+    """Go back to probing after a connection failure, because the appends in flight may be lost."""
     progress = r.progress.get(peer)
     if progress is not None and progress.mode is not Mode.SNAPSHOT:
         _probe_later(r, progress, now + SHORT_RETRY)
@@ -199,8 +213,8 @@ def on_append_failed(r: Raft, peer: NodeName, now: Seconds) -> None:
 def _probe_later(r: Raft, progress: Progress, retry_at: Seconds) -> None:
     if progress.mode is Mode.REPLICATE:
         progress.probe(progress.match + 1)
-    # A probe is asked again where it was: a match of 0 means "not known yet", and probing from there would ask for a
-    # snapshot of a follower that was only down, as soon as this log has lost its first entry.
+    # Repeat a probe at the same index. A match of 0 means "not known yet". Once the log is compacted, probing
+    # from there would send a snapshot to a follower that was only briefly down.
     progress.waiting = True
     progress.retry_at = retry_at
     r.deadline = min(r.deadline, retry_at)
@@ -209,7 +223,7 @@ def _probe_later(r: Raft, progress: Progress, retry_at: Seconds) -> None:
 def on_append_result(
     r: Raft, peer: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
 ) -> None:
-    """AppendEntries, the leader's rules (figure 3.1)."""
+    """Handle an AppendEntries response by the leader's rules of figure 3.1."""
     progress = r.progress[peer]
     progress.applied = max(progress.applied, result.applied)
     if result.success:
@@ -217,7 +231,7 @@ def on_append_result(
             if progress.mode is Mode.SNAPSHOT and progress.match >= r.log.offset:
                 progress.on_log_reached()
             maybe_commit(r, now)
-            _maybe_tell_successor(r, now)
+            _maybe_send_timeout_now(r, now)
             _maybe_send_commit_eagerly(r)
         if result.wants_snapshot and progress.mode is not Mode.SNAPSHOT:
             progress.mode = Mode.SNAPSHOT
@@ -233,7 +247,7 @@ def on_append_result(
         and result.index > progress.match
         and (progress.mode is Mode.REPLICATE or result.index == progress.next - 1)
     ):
-        # Section 3.5: go back, a whole term at a time. Answers to older probes (another index) are void.
+        # Back up a whole term at a time (section 3.5). The condition above ignores responses to older probes.
         index, _ = (
             r.log.conflict_hint(result.hint_index, result.hint_term)
             if result.hint_index > r.log.offset
@@ -244,19 +258,19 @@ def on_append_result(
 
 
 def on_snapshot_started(r: Raft, peer: NodeName, index: Index) -> None:
-    """A snapshot up to `index` is on its way to the peer: what follows it should still be here when it arrives."""
+    """Record that a snapshot up to `index` is being sent, so that the log keeps the entries after it."""
     progress = r.progress.get(peer)
     if progress is not None and progress.mode is Mode.SNAPSHOT:
         progress.snapshot_index = index
 
 
 def snapshot_floor(r: Raft) -> Index | None:
-    """The lowest index that a snapshot on its way ends with; None without any."""
+    """Return the lowest last index of any snapshot in flight, or None if there is none."""
     return min((p.snapshot_index for p in r.progress.values() if p.snapshot_index is not None), default=None)
 
 
 def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: Seconds) -> None:
-    """A snapshot up to `index` arrived at the peer, or did not."""
+    """Resume probing after the transfer of a snapshot up to `index` has succeeded or failed."""
     progress = r.progress.get(peer)
     if progress is None or progress.mode is not Mode.SNAPSHOT:
         return
@@ -274,17 +288,18 @@ def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: 
 
 
 def maybe_commit(r: Raft, now: Seconds) -> None:
-    """Commits what a majority holds durably, this node's share being what its own disk has (section 3.6.2).
+    """Commit the entries that are durable on a majority. The leader counts only with its own durable entries.
 
-    Only an entry of the own term is counted: figure 3.7 shows how an older one, even on a majority, can still be replaced.
+    Only an entry of the current term is committed by counting replicas (section 3.6.2). Figure 3.7 shows how
+    an older entry can still be overwritten although a majority has it.
     """
     if r.holds_commit or r.commit == r.log.last_index:
         return
-    held = reached(r, r.log.stable, lambda progress: progress.match)
-    if held > r.commit and r.log.term(held) == r.term:
+    quorum_index = reached(r, r.log.stable, lambda progress: progress.match)
+    if quorum_index > r.commit and r.log.term(quorum_index) == r.term:
         if not has_committed_in_term(r):
             leader_history.on_serving(r, now)
-        r.commit = held
+        r.commit = quorum_index
         _maybe_send_commit_eagerly(r)
         if r.commit_news_at is None:
             r.commit_news_at = now + COMMIT_NEWS_DELAY
@@ -293,7 +308,9 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
 
 
 def _maybe_send_commit_eagerly(r: Raft) -> None:
-    """Followers with watchers hear of a commit at once, unless more entries are under way: then more news is about to come."""
+    """Send the commit index at once to followers with `eager_commit`, unless another commit is about to
+    follow.
+    """
     if r.commit == r.log.last_index:
         for peer, progress in r.progress.items():
             if progress.eager_commit and progress.commit_sent < r.commit:
@@ -301,12 +318,17 @@ def _maybe_send_commit_eagerly(r: Raft) -> None:
 
 
 def has_committed_in_term(r: Raft) -> bool:
-    """Whether the leader knows everything that earlier leaders committed (invariant 3)."""
+    """Return True if the leader's commit index covers everything that earlier leaders committed (invariant
+    3).
+    """
     return r.commit >= r.term_start_index
 
 
 def on_read(r: Raft, token: object, now: Seconds) -> None:
-    """A strong read arrives. Its round must start after this moment (section 6.4, step 3)."""
+    """Start a strong read.
+
+    Without a leader lease it needs a heartbeat round that starts later (section 6.4, step 3).
+    """
     if holds_lease(r, now) and has_committed_in_term(r):
         r.out_reads.append(ReadReady(token, r.commit))
         return
@@ -317,7 +339,7 @@ def on_read(r: Raft, token: object, now: Seconds) -> None:
 
 
 def on_round_started(r: Raft, round_: int) -> None:
-    """A heartbeat round starts now: it serves every read that has arrived."""
+    """Assign a heartbeat round that starts now to every read that has none."""
     for read in reversed(r.reads):
         if read.round is not None:
             break
@@ -326,7 +348,7 @@ def on_round_started(r: Raft, round_: int) -> None:
 
 
 def on_lead_ack(r: Raft, peer: NodeName, round_: int, sent_at: Seconds, now: Seconds) -> None:
-    """A follower accepted a heartbeat of this term."""
+    """Record that a follower has accepted a heartbeat of this term."""
     progress = r.progress[peer]
     progress.acked_round = max(progress.acked_round, round_)
     progress.acked_at = max(progress.acked_at, sent_at)
@@ -339,7 +361,7 @@ def on_lead_ack(r: Raft, peer: NodeName, round_: int, sent_at: Seconds, now: Sec
 
 
 def release_reads(r: Raft, now: Seconds) -> None:
-    """Reads whose round a majority has answered, in order of arrival."""
+    """Release, in order of arrival, the reads whose heartbeat round a majority has acknowledged."""
     if not r.reads or not has_committed_in_term(r):
         return
     is_alone = r.voters == (r.me,)
@@ -354,12 +376,18 @@ def release_reads(r: Raft, now: Seconds) -> None:
 
 
 def quorum_heard_at(r: Raft, now: Seconds) -> Seconds:
-    """Since when, at the latest, a majority is known to have followed: counted from the sending of the heartbeats."""
+    """Return the latest time at which a majority is known to have followed, measured when the heartbeats were
+    sent.
+    """
     return reached(r, now, lambda progress: progress.acked_at)
 
 
 def holds_lease(r: Raft, now: Seconds) -> bool:
-    """Opt-in (section 6.4.1): a majority, asked within the least election time-out, refuses every other candidate still."""
+    """Return True if the optional leader lease is valid (section 6.4.1).
+
+    A majority has acknowledged heartbeats sent within the minimum election timeout, and so still rejects
+    every other candidate.
+    """
     if not r.settings.leader_lease or r.transfer is not None or r.successor_told:
         return False
     length = r.settings.election_timeout_min * (1 - r.settings.clock_drift_max)
@@ -367,42 +395,47 @@ def holds_lease(r: Raft, now: Seconds) -> bool:
 
 
 def start_transfer(r: Raft, to: NodeName, now: Seconds, within: Seconds | None = None) -> bool:
-    """Begins to hand leadership to `to`, which has `within` (`RaftSettings.transfer_within`) to catch up; False where that
-    cannot be."""
+    """Start a leadership transfer. Return False if one is in progress or `to` is not another voter.
+
+    The target has `within` seconds to catch up, by default `RaftSettings.transfer_within`.
+    """
     if r.transfer is not None or to not in r.progress or to not in r.configuration.voters:
         return False
     r.transfer = Transfer(to, now + (r.settings.transfer_within if within is None else within))
     r.deadline = min(r.deadline, r.transfer.until)
-    _maybe_tell_successor(r, now)
+    _maybe_send_timeout_now(r, now)
     return True
 
 
 def on_transfer_refused(r: Raft, to: NodeName, term: Term) -> None:
-    """The successor will not campaign, or nobody was there to be told: proposals need not wait for it any longer.
+    """Abort a transfer because the target will not campaign or could not be reached.
 
-    This is about time, never about safety: a campaign that comes all the same is one like any other. The lease stays given up.
+    This only shortens the wait of proposals and does not affect safety. If the target campaigns anyway, that
+    is an ordinary election. The leader lease stays disabled for the term.
     """
     if r.transfer is not None and r.transfer.to == to and r.term == term:
         r.transfer = None
 
 
 def most_advanced_follower(r: Raft, healthy: Sequence[NodeName]) -> NodeName | None:
-    """The healthy follower with the longest matching log; the order of preference decides between equals."""
+    """Return the healthy voter with the longest matching log. Ties go to the first in `progress`."""
     candidates = [peer for peer in r.progress if peer in healthy and peer in r.configuration.voters]
     return max(candidates, key=lambda peer: r.progress[peer].match, default=None)
 
 
-def _maybe_tell_successor(r: Raft, now: Seconds) -> None:
+def _maybe_send_timeout_now(r: Raft, now: Seconds) -> None:
     transfer = r.transfer
     if transfer and not transfer.told and r.progress[transfer.to].match == r.log.last_index:
-        # The word may arrive late, and voters do not refuse who campaigns upon it: no lease any more in this term.
-        transfer.told = r.successor_told = True
+        # TimeoutNow may be delayed, and the campaign that it starts bypasses leader stickiness. The leader
+        # lease is therefore unsafe for the rest of this term.
+        transfer.told = True
+        r.successor_told = True
         transfer.until = now + r.settings.election_timeout_min
         r.out_send.append(Send(transfer.to, election_pb2.TimeoutNowRequest(shard=r.shard, term=r.term)))
 
 
 def on_time(r: Raft, now: Seconds) -> None:
-    """Doubts, retries, and news that found no append to travel with."""
+    """Run the leader's timers: check-quorum, transfer deadline, commit broadcast and probe retries."""
     if r.progress and now >= quorum_heard_at(r, now) + r.settings.election_timeout_max:
         r.step_down(now)
         return
@@ -419,10 +452,12 @@ def on_time(r: Raft, now: Seconds) -> None:
     _rearm(r, now)
 
 
-def maybe_rebalance(r: Raft, preferred_well: bool, now: Seconds) -> None:
-    """Hands leadership back to the preferred replica once it has been well and close behind for a while."""
+def maybe_rebalance(r: Raft, preferred_healthy: bool, now: Seconds) -> None:
+    """Transfer leadership to the preferred replica once it has been healthy and caught up for
+    `rebalance_after`.
+    """
     preferred = r.configuration.voters[0]
-    if not (preferred_well and is_close(r, preferred) and r.settings.rebalance_after > 0):
+    if not (preferred_healthy and is_close(r, preferred) and r.settings.rebalance_after > 0):
         r.preferred_well_since = None
     elif r.preferred_well_since is None:
         r.preferred_well_since = now
@@ -432,7 +467,9 @@ def maybe_rebalance(r: Raft, preferred_well: bool, now: Seconds) -> None:
 
 
 def is_close(r: Raft, peer: NodeName) -> bool:
-    """Whether all that the follower lacks fits into one append: proposals wait for it during a transfer."""
+    """Return True if one append can bring the follower up to date, so a transfer delays proposals only
+    briefly.
+    """
     progress = r.progress.get(peer)
     if (
         progress is None
@@ -440,9 +477,8 @@ def is_close(r: Raft, peer: NodeName) -> bool:
         or r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX
     ):
         return False
-    if (
-        progress.match < r.log.offset
-    ):  # (Large entries that are sent and not acknowledged yet may be cut already.)
+    # Large entries may be compacted while they are still in flight.
+    if progress.match < r.log.offset:
         return False
     missing = r.log.slice(progress.match + 1, r.settings.append_size_bytes_max)
     return progress.match + len(missing) == r.log.last_index

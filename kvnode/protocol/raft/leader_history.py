@@ -1,11 +1,11 @@
-"""Who led before, since when nobody could, and why the next leadership began: for the record.
+"""Records leadership changes for reporting: the previous leader, the time without one, and the cause.
 
-Owns the memory of the last leader, which campaigns forget. Decides nothing: no vote, campaign or commit looks at it. Every
-replica tells of each leadership, the leader and those who follow: the node that led may be the one that cannot be asked later.
+No vote, campaign or commit depends on this module. Followers record each leadership too, because the leader's
+node may be unavailable when the report is made.
 
-A shard has no leader from the last word of the old one until the new one has committed an entry of its term, and so can serve
-(section 6.4, step 1). The last word is the latest append, heartbeat or `TimeoutNow` that this replica heard of the old leader;
-of a replica that led itself, the latest moment at which a majority is known to have followed.
+A shard counts as leaderless from the last contact with the old leader until the new leader has committed an
+entry of its term and so can serve (section 6.4, step 1). The last contact is the latest append, heartbeat or
+TimeoutNow from the old leader. On the old leader itself, it is the latest time at which a majority followed.
 """
 
 from __future__ import annotations
@@ -28,36 +28,36 @@ if TYPE_CHECKING:
 
 
 class Leadership(NamedTuple):
-    """A replica became the leader: this one, or another that this one follows. Moments are those that the core was told."""
+    """The start of a leadership, as seen by the leader or a follower. Times are monotonic seconds."""
 
     term: Term
     leader: NodeName
     previous: NodeName
-    """Who led before, as far as this replica knows; empty: nobody since it started."""
+    """The previous leader, or empty if this replica has known none since it started."""
     leaderless_since: Seconds
     serves_since: Seconds
-    """Of another one: when it was first heard."""
+    """The time of the leader's first commit. On a follower, the time of the first contact."""
     cause: LeadershipCause
 
 
 class LastLeader:
-    """What a replica remembers of the leader before."""
+    """A replica's record of the previous leader."""
 
     def __init__(self, now: Seconds) -> None:
         self.name: NodeName = ""
-        """Empty: none since this replica started."""
+        """The leader's name, or empty if there has been none since this replica started."""
         self.heard_at: Seconds = now
-        """Its last word; before there was one, when this replica started."""
+        """The time of the last contact with the leader. Initially, the time at which this replica started."""
         self.failed = False
-        """Whether the failure detector has declared its node FAILED."""
+        """True if the failure detector has declared the leader's node FAILED."""
         self.transfer_term: Term = 0
-        """The latest term that somebody campaigned for because the leader said so."""
-        self.told_term: Term = 0
-        """The latest term whose leader was told to the record."""
+        """The latest term whose election was started by a leadership transfer."""
+        self.recorded_term: Term = 0
+        """The latest term whose leadership has been recorded."""
 
 
 def on_leader_forgotten(r: Raft) -> None:
-    """A follower is about to follow somebody else, or nobody: what it knows of its leader is kept."""
+    """Remember the current leader, just before a follower switches to another leader or to none."""
     last = r.last_leader
     if r.role is Role.FOLLOWER and r.leader:
         last.name = r.leader
@@ -66,7 +66,7 @@ def on_leader_forgotten(r: Raft) -> None:
 
 
 def on_deposed(r: Raft, quorum_heard_at: Seconds) -> None:
-    """It led, and could serve: the shard's last leader was this replica, as long as a majority followed."""
+    """Remember this replica as the last leader, if it had committed an entry of its term."""
     last = r.last_leader
     if r.commit >= r.term_start_index:
         last.name = r.me
@@ -75,29 +75,29 @@ def on_deposed(r: Raft, quorum_heard_at: Seconds) -> None:
 
 
 def on_handed_over(r: Raft, term: Term, now: Seconds) -> None:
-    """This replica, or one that asks for its vote, campaigns for `term` because the leader has just said so."""
+    """Record that the election for `term` was started by a leadership transfer."""
     r.last_leader.transfer_term = term
     r.last_leader.heard_at = now
 
 
 def on_node_failed(r: Raft, node: NodeName) -> None:
-    """The failure detector says FAILED, maybe when this replica has given its leader up already."""
+    """Record a FAILED verdict on the last leader, even if this replica no longer follows it."""
     if node == r.last_leader.name:
         r.last_leader.failed = True
 
 
 def on_serving(r: Raft, now: Seconds) -> None:
-    """Leader: the first entry of its term is committed."""
-    _tell(r, now)
+    """Record this replica's leadership when the first entry of its term commits."""
+    _record(r, now)
 
 
 def on_followed(r: Raft, now: Seconds) -> None:
-    """Follower: it hears a leader. Told once a term, also for the case that the leader's own record cannot be asked for."""
-    if r.term > r.last_leader.told_term:
-        _tell(r, now)
+    """Record another replica's leadership, once per term."""
+    if r.term > r.last_leader.recorded_term:
+        _record(r, now)
 
 
-def _tell(r: Raft, now: Seconds) -> None:
+def _record(r: Raft, now: Seconds) -> None:
     last = r.last_leader
     since = last.heard_at
     cause = LEADERSHIP_CAUSE_TIMEOUT
@@ -106,17 +106,17 @@ def _tell(r: Raft, now: Seconds) -> None:
     elif not last.name and r.role is Role.LEADER:
         cause = LEADERSHIP_CAUSE_START
     elif not last.name:
-        # A follower that has just started: this leader may have led for long.
+        # This follower has just started, and the leader may have been in office for a long time.
         since = now
         cause = LEADERSHIP_CAUSE_UNSPECIFIED
     elif last.failed:
         cause = LEADERSHIP_CAUSE_NODE_FAILED
-    last.told_term = r.term
+    last.recorded_term = r.term
     r.out_leaderships.append(Leadership(r.term, r.leader, last.name, since, now, cause))
 
 
 def without_leader(r: Raft) -> tuple[NodeName, Seconds] | None:
-    """Who led last, and its last word, while this replica knows of no leader that could serve; None: there is one."""
+    """Return the last leader and the time of the last contact, or None if a leader is able to serve."""
     if r.role is Role.LEADER:
         serves = r.commit >= r.term_start_index
     else:

@@ -1,7 +1,7 @@
-"""What a leader knows of one follower's log.
+"""A leader's view of one follower's replication progress.
 
-Three states, as in etcd's raft: PROBE sends one append at a time to find where the logs match, REPLICATE pipelines
-optimistically, SNAPSHOT waits until the follower has installed one.
+There are three modes, as in etcd's Raft. PROBE sends one append at a time to find where the logs match.
+REPLICATE pipelines appends optimistically. SNAPSHOT waits until the follower has installed a snapshot.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvnode.types import Index, Seconds
 
 
 class Mode(enum.Enum):
-    """How a follower is fed."""
+    """The way in which the leader replicates to a follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -22,50 +22,52 @@ class Mode(enum.Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """One follower. `match < next` always; `match` only grows within a term."""
+    """The progress of one follower. `match < next` always holds, and `match` only grows within a term."""
 
     next: Index
     match: Index = 0
     mode: Mode = Mode.PROBE
     waiting: bool = False
-    """PROBE: an append is unanswered, or must not be sent before `retry_at`."""
+    """In PROBE mode, true if the next append must wait for a response or for `retry_at`."""
     retry_at: Seconds = 0.0
-    """PROBE: when to try again though no answer came (an answer or a broken connection comes earlier)."""
+    """In PROBE mode, the time at which to retry if there has been no response."""
     snapshot_index: Index | None = None
-    """SNAPSHOT: the entry that the snapshot on its way ends with; the log keeps what follows it."""
+    """In SNAPSHOT mode, the last index of the snapshot in flight. The log keeps the entries after it."""
     commit_sent: Index = 0
     """The commit index that the last append carried."""
     acked_round: int = 0
-    """The latest heartbeat round it accepted in this term."""
+    """The latest heartbeat round that the follower acknowledged in this term."""
     acked_at: Seconds = float("-inf")
-    """When that round's heartbeat was *sent*: the follower followed us at some moment after it."""
+    """The send time of that heartbeat. The follower accepted this leader at some later time."""
     applied: Index = 0
-    """What it said it has applied."""
+    """The applied index that the follower last reported."""
     eager_commit: bool = False
     """If set, a new commit index is sent to this follower at once instead of waiting for the next append."""
     context: object = None
     """Data that the layer above keeps about this follower. Raft never reads it."""
 
     def probe(self, next_index: Index) -> None:
-        """Back to finding the match: one append at a time from `next_index`."""
+        """Switch to PROBE mode, starting at `next_index`."""
         self.mode = Mode.PROBE
         self.next = max(next_index, self.match + 1)
         self.waiting = False
         self.retry_at = 0.0
 
     def on_success(self, index: Index) -> bool:
-        """The logs match up to `index`, durably. True if that is news."""
-        news = index > self.match
+        """Record that the follower durably matches up to `index`. Return True if `match` advanced."""
+        advanced = index > self.match
         self.match = max(self.match, index)
         if self.mode is Mode.PROBE and index == self.match:
             self.mode = Mode.REPLICATE
             self.next = self.match + 1
             self.waiting = False
         self.next = max(self.next, self.match + 1)
-        return news
+        return advanced
 
     def on_log_reached(self) -> None:
-        """SNAPSHOT: the follower has caught up with what the leader's log still has, by appends that were on their way."""
+        """Leave SNAPSHOT mode, because appends in flight have brought the follower up to the leader's first
+        entry.
+        """
         self.mode = Mode.REPLICATE
         self.next = self.match + 1
         self.waiting = False

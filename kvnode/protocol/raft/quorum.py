@@ -1,4 +1,4 @@
-"""What a majority of voters agrees on."""
+"""Majority quorum arithmetic."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ T = TypeVar("T", int, float)
 
 
 def majority(voters: int) -> int:
-    """The smallest number of voters that two disjoint groups cannot both have."""
+    """Return the size of the smallest majority of `voters` voters."""
     return voters // 2 + 1
 
 
 def reached_by_majority(values: Iterable[T]) -> T:
-    """The largest value that a majority has reached: of (5, 3, 9) it is 5. `values` has one value a voter."""
+    """Return the highest value that a majority has reached, given one per voter: 5 for (5, 3, 9)."""
     ordered = sorted(values)
     return ordered[-majority(len(ordered))]

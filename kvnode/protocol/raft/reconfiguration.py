@@ -1,15 +1,17 @@
-"""The next step from a shard's replicas as they are to those that it shall have: always joint consensus, one change at a time.
+"""Plans the configuration changes that move a shard from its current replicas to its target replicas.
 
-Pure; the shard's leader takes the steps. From {n1, n2, n3} to {n1, n2, n4}:
+The functions are pure, and the shard's leader proposes one step at a time. To go from {n1, n2, n3} to {n1,
+n2, n4}:
 
-1. {n1, n2, n3}, n4 learns. No quorum has changed, so a newcomer that never starts blocks nobody (etcd issue 3505).
-2. Once n4 is close behind: {n1, n2, n4} and {n1, n2, n3} must both agree.
-3. {n1, n2, n4}, n3 learns. Only a leader that stays takes this step: one that leaves would be the only one to have it, and
-   nobody else could win an election (openraft issue 2091).
-4. When everybody knows that n3 serves the shard no more: {n1, n2, n4}.
+1. Add n4 as a learner. The quorum is unchanged, so a node that never starts blocks nothing (etcd issue 3505).
+2. Once n4 has caught up, enter the joint configuration of {n1, n2, n4} and {n1, n2, n3}.
+3. Leave it for {n1, n2, n4}, with n3 as a learner. Only a leader that remains a voter takes this step. A
+   departing leader could be the only replica with the entry, and then no other replica could win an election
+   (openraft issue 2091).
+4. Remove n3 once the cluster map no longer routes the shard's requests to it.
 
-Never voter by voter: a lost n3 would be replaced through four voters or two, where one more failure stops the shard (cockroach
-issue 12768).
+Voters never change one by one. Replacing a lost n3 that way passes through four or two voters, where one more
+failure stops the shard (CockroachDB issue 12768).
 """
 
 from __future__ import annotations
@@ -21,45 +23,46 @@ from kvnode.types import NodeName
 
 
 def next_configuration(
-    known: Configuration,
+    current: Configuration,
     voters: Sequence[NodeName],
     followers: Sequence[NodeName],
     serving: Sequence[NodeName],
     is_close: Callable[[NodeName], bool],
 ) -> Configuration | None:
-    """What the leader puts into the log now; None: nothing, it is as it shall be, or somebody is still behind.
+    """Return the configuration to propose next, or None if the target is reached or a learner is still
+    behind.
 
-    `serving`: who is asked for the shard's data now, and so must be kept up to date.
+    `serving` lists the nodes that currently receive the shard's requests and so must be kept up to date.
     """
     goal = tuple(voters)
-    if known.outgoing:
-        return Configuration(known.voters, (), _others((*followers, *serving), known.voters))
-    newcomers = _others(goal, known.voters)
-    learners = _others((*newcomers, *followers, *serving), known.voters)
-    if any(name not in known.learners for name in learners) or (
-        not newcomers and len(learners) < len(known.learners)
+    if current.outgoing:
+        return Configuration(current.voters, (), _others((*followers, *serving), current.voters))
+    new_voters = _others(goal, current.voters)
+    learners = _others((*new_voters, *followers, *serving), current.voters)
+    if any(name not in current.learners for name in learners) or (
+        not new_voters and len(learners) < len(current.learners)
     ):
-        return Configuration(known.voters, (), learners)
-    if known.voters == goal:
+        return Configuration(current.voters, (), learners)
+    if current.voters == goal:
         return None
-    if not newcomers and len(goal) == len(known.voters):
-        return known._replace(voters=goal)  # Another order of preference.
-    if not all(is_close(name) for name in newcomers):
+    if not new_voters and len(goal) == len(current.voters):
+        return current._replace(voters=goal)  # Only the order of preference changes.
+    if not all(is_close(name) for name in new_voters):
         return None
-    return Configuration(goal, known.voters, _others(learners, (*goal, *known.voters)))
+    return Configuration(goal, current.voters, _others(learners, (*goal, *current.voters)))
 
 
 def is_reached(
-    known: Configuration,
+    current: Configuration,
     voters: Sequence[NodeName],
     followers: Sequence[NodeName],
     is_close: Callable[[NodeName], bool],
 ) -> bool:
-    """Whether the shard has the replicas that it shall have, and all of them can serve."""
+    """Return True if the shard has its target replicas and the non-voting ones have caught up."""
     return (
-        not known.outgoing
-        and known.voters == tuple(voters)
-        and all(name in known.learners and is_close(name) for name in followers)
+        not current.outgoing
+        and current.voters == tuple(voters)
+        and all(name in current.learners and is_close(name) for name in followers)
     )
 
 

@@ -1,4 +1,4 @@
-"""The parts a node can play in one shard."""
+"""The Raft roles of a replica."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Final
 from kvapi.v1 import replication_pb2
 
 ENTRY_COMMAND: Final = int(replication_pb2.ENTRY_KIND_COMMAND)
-"""Kind of an entry that carries a `Command`."""
+"""The kind of an entry that carries a `Command`."""
 
 
 class Role(enum.Enum):
-    """A node's part in one shard."""
+    """The Raft role of a replica in its shard."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"

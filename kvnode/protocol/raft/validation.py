@@ -1,7 +1,8 @@
-"""What no correct leader says: checked before a message changes anything, so that nonsense is refused and halts nobody.
+"""Detects Raft messages that no correct peer can send, before they change any state.
 
-Pure: looks at a replica's Raft state, never changes it. What a lying leader of a *new* term says cannot be told from the truth,
-and is no concern of this module (docs/fuzzing.md says where the line is).
+Rejecting such a message keeps it from violating an invariant and halting the node. The functions only read
+the Raft state. A false claim by the leader of a new term cannot be detected and is out of scope
+(docs/fuzzing.md).
 """
 
 from __future__ import annotations
@@ -18,24 +19,24 @@ from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.types import Index, NodeName, Term
 
 NUMBER_MAX: Final = 1 << 62
-"""Of terms, indexes and sequences: they fit their 64 bits, however often they are counted up from there."""
+"""The limit for terms, indexes and sequence numbers. Counting up from here cannot overflow 64 bits."""
 TERMS_AHEAD_MAX: Final = 1 << 32
-"""A term so far above this replica's has not come about by elections; adopting it could use up all terms there are."""
+"""Elections cannot produce a term this far ahead. Adopting such a term could exhaust the term space."""
 
 
 def validate_term(r: Raft, term: Term) -> str | None:
-    """Why nobody can be in this term; None: somebody can."""
+    """Return the reason why `term` is impossible, or None if it is valid."""
     if term > r.term and term > min(r.term + TERMS_AHEAD_MAX, NUMBER_MAX):
-        return f"{term} is out of reach of shard {r.shard}, which is in term {r.term}"
+        return f"term {term} is too far ahead of shard {r.shard}, which is in term {r.term}"
     return None
 
 
 def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
-    """Why the sender cannot be the leader of this term; None: it can, or the term is over."""
+    """Return why `sender` cannot be the leader of `term`, or None if it can or the term is stale."""
     if term < r.term or (term == r.term and sender == r.leader):
         return None
     if not term:
-        return "0 is the term before the first election; nobody leads in it"
+        return "term 0 precedes the first election and has no leader"
     other = r.me if r.role is Role.LEADER else r.leader
     if term == r.term and other not in ("", sender):
         return f"{other} leads shard {r.shard} in term {term}; a term has one leader"
@@ -43,33 +44,41 @@ def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
 
 
 def validate_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
-    """Why no leader sends such entries; None: one may."""
-    # Each field is read once: this is done for every entry on every follower.
+    """Return the reason why no correct leader can send this append, or None if it is valid."""
+    # Read each field only once, because this runs for every entry on every follower.
     term = append.term
     before = append.previous_term
     previous = append.previous_index
-    entries: list[replication_pb2.LogEntry] = append.entries[
-        :
-    ]  # (Its own iteration ends by an exception, which is slow.)
+    # Copy to a list, because iterating over a repeated field ends with an exception, which is slow.
+    entries: list[replication_pb2.LogEntry] = append.entries[:]
     if max(previous + len(entries), append.commit) > NUMBER_MAX or before > term or (previous and not before):
-        return f"no log has entry {previous} of term {before}, and {append.commit} committed, in term {term}"
+        return (
+            f"impossible append in term {term}: previous_index={previous}, previous_term={before}, "
+            f"commit={append.commit}"
+        )
     terms: list[Term] = []
     for entry in entries:
-        of: Term = entry.term
-        if not before <= of <= term or not of:
+        entry_term: Term = entry.term
+        if not before <= entry_term <= term or not entry_term:
             at = previous + len(terms) + 1
-            return f"entry {at} of term {of} is behind one of term {before}, in an append of term {term}"
+            return (
+                f"entry {at} has the invalid term {entry_term}: it follows an entry of term {before} "
+                f"in an append of term {term}"
+            )
         if not _is_command(entry.kind, entry.data):
             return f"entry {previous + len(terms) + 1} is not a command of this release"
-        terms.append(of)
-        before = of
+        terms.append(entry_term)
+        before = entry_term
     if term >= r.term and previous <= r.commit:
         return _contradiction(r, previous, append.previous_term, terms)
     return None
 
 
 def _is_command(kind: int, data: bytes) -> bool:
-    """Whether it is one, of the kind that it says: who votes is known from there on, before it is applied."""
+    """Return True if `data` is a known command that matches `kind`.
+
+    The kind matters because a configuration entry takes effect before it is applied.
+    """
     if kv.decode_command(data) is not None:
         return kind == ENTRY_COMMAND
     try:
@@ -86,7 +95,7 @@ _parse = replication_pb2.Command.FromString
 
 
 def _contradiction(r: Raft, previous: Index, previous_term: Term, terms: list[Term]) -> str | None:
-    """What is committed here and different there: one of the two is wrong, and nothing must be changed by it."""
+    """Return a description of the first conflict between the append and a committed entry, or None."""
     log = r.log
     if log.offset < previous <= r.commit and log.term(previous) != previous_term:
         return f"entry {previous} is committed here with term {log.term(previous)}, not {previous_term}"

@@ -1,1 +1,1 @@
-"""Two-phase commit between shards: who may hold which lock, what a shard and a coordinator do next."""
+"""Two-phase commit across shards: locks, and the state machines of the coordinator and the participants."""

@@ -1,7 +1,8 @@
-"""One attempt of a client's transaction, in messages: whom to ask for what, and in the end what the client hears.
+"""Drives one attempt at a cross-shard transaction, from the prepare requests to the client's outcome.
 
-Pure: whoever drives it asks the shards' leaders, waits, and feeds back what came. `coordinator.py` decides what may follow
-what; here its events are read from answers, and its actions become requests. Late and repeated answers change nothing.
+This module translates shards' responses into events for the `Coordinator`, and its actions into requests. It
+does no I/O: the caller sends the requests and passes in the responses. Late and duplicate responses are
+ignored.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ Votes = Mapping[Shard, PrepareResponse]
 
 
 class Aborted(NamedTuple):
-    """Another attempt may succeed, if it starts above the horizon: a shard has forgotten what started up to there."""
+    """An aborted attempt. A retry must start above `horizon`, up to which a shard has evicted outcomes."""
 
     why: str
     horizon: Hlc = 0
@@ -47,7 +48,7 @@ Outcome = kv_pb2.TxnResponse | KvnodeError | Aborted
 
 
 class Attempt:
-    """Feed with `begin` and `on_answer`; each says what to ask next."""
+    """One attempt at a transaction. `begin` and `on_answer` return the requests to send next."""
 
     def __init__(
         self,
@@ -58,11 +59,17 @@ class Attempt:
         join: Callable[[bool, Votes], kv_pb2.TxnResponse],
         turn: bytes = b"",
     ) -> None:
-        """`client`: the request's id, by which it executes once. `join` makes the client's answer of the branch that is taken
-        and of the votes; it raises `InvalidRequest` where that is too large. `turn`: see `TxnRequest`."""
+        """Create an attempt.
+
+        Args:
+            client: The request id, which makes the transaction execute at most once.
+            join: Builds the client's response from the branch taken and the votes. It raises `InvalidRequest`
+                if the response is too large.
+            turn: The client's reservation of a contended key (`TxnRequest.turn`).
+        """
         self.machine = Coordinator(txn, anchor, list(parts))
         self.outcome: Outcome | None = None
-        """What the client hears, once that is known."""
+        """The result for the client, once it is known."""
         self._parts = parts
         self._client = client
         self._join = join
@@ -71,22 +78,22 @@ class Attempt:
         self._response = kv_pb2.TxnResponse()
 
     def begin(self) -> tuple[ShardRequest, ...]:
-        """Phase one: every shard is asked for its vote."""
-        return self._asks(self.machine.begin())
+        """Start phase one, and return a prepare request for every shard."""
+        return self._requests(self.machine.begin())
 
-    def on_answer(self, ask: ShardRequest, answer: Any) -> tuple[ShardRequest, ...]:
-        """What a shard answered, or the error with which asking it ended."""
-        if isinstance(ask.request, PrepareRequest):
-            return self._on_vote(ask.shard, answer) if self.machine.state is State.PREPARING else ()
-        if isinstance(ask.request, DecideRequest) and ask.request.commit:
+    def on_answer(self, sent: ShardRequest, answer: Any) -> tuple[ShardRequest, ...]:
+        """Handle a shard's response to a request, or the error with which the request failed."""
+        if isinstance(sent.request, PrepareRequest):
+            return self._on_vote(sent.shard, answer) if self.machine.state is State.PREPARING else ()
+        if isinstance(sent.request, DecideRequest) and sent.request.commit:
             return self._on_decided(answer) if self.machine.state is State.PREPARED else ()
-        # (Who cannot be told the end asks for it, or is told later: see `push.py`.)
-        return () if isinstance(answer, Exception) else self._asks(self.machine.on_resolved(ask.shard))
+        # A participant that misses the outcome asks the anchor for it, or the anchor resends it (`push.py`).
+        return () if isinstance(answer, Exception) else self._requests(self.machine.on_resolved(sent.shard))
 
     def give_up(self, why: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
-        """No COMMIT can be in the anchor's log, and none will be."""
+        """Abort the attempt. Call this only if no COMMIT has reached the anchor's log or still can."""
         self.outcome = outcome or Aborted(why)
-        return self._asks(self.machine.on_out_of_time(why))
+        return self._requests(self.machine.on_out_of_time(why))
 
     def _on_vote(
         self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent
@@ -95,22 +102,22 @@ class Attempt:
             return self.give_up(f"not all votes came in time: {answer.why}")
         if isinstance(answer, KvnodeError):
             self.outcome = answer
-            return self._asks(self.machine.on_no(answer.message))
+            return self._requests(self.machine.on_no(answer.message))
         if answer.state != PREPARED:
             self.outcome = Aborted(answer.why, answer.horizon)
-            return self._asks(self.machine.on_no(answer.why))
+            return self._requests(self.machine.on_no(answer.why))
         self._votes[shard] = answer
         try:
-            return self._asks(self.machine.on_yes(shard, answer.matched))
+            return self._requests(self.machine.on_yes(shard, answer.matched))
         except InvalidRequest as too_large:
-            return self.give_up("its answer is too large", too_large)
+            return self.give_up("the response is too large", too_large)
 
     def _on_decided(self, answer: DecideResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
         txn = self.machine.txn
         if isinstance(answer, InDoubt):
             return self._lose_decision(
-                f"transaction {txn}: its anchor was asked to commit and gave no answer in time ({answer.why}); it may or may "
-                "not take effect"
+                f"transaction {txn}: the anchor shard did not answer the commit request in time "
+                f"({answer.why}); it may or may not take effect"
             )
         if isinstance(answer, NotSent):
             late = f"transaction {txn}: the deadline passed before it was decided: {answer.why}"
@@ -119,14 +126,15 @@ class Attempt:
             return self.give_up(answer.message, answer)
         if answer.state == FAILED:
             return self._lose_decision(
-                f"transaction {txn} was decided too long ago for its anchor to know how; it may or may not have taken effect"
+                f"transaction {txn} is too old for the anchor shard to know its outcome; "
+                "it may or may not have taken effect"
             )
         committed = answer.state == COMMITTED
-        why = "another transaction that waited for it had it aborted"
+        why = "aborted by another transaction that was waiting for its locks"
         if answer.HasField("expired_clock"):
             self.outcome = SessionExpired(
-                "the request is too old, or from a clock too far ahead, to know whether it was executed before; this "
-                "attempt was not",
+                "cannot tell whether the request was already executed: it is too old, or the client's clock "
+                "is too far ahead; this attempt was not executed",
                 clock=answer.expired_clock,
             )
         elif committed or answer.HasField("executed"):
@@ -134,20 +142,20 @@ class Attempt:
             response.served.extend(
                 vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor
             )
-            # (What the anchor has applied includes the decision.)
+            # Use the anchor's position from the decide response, which includes the decision.
             response.served.append(answer.served)
         else:
             self.outcome = Aborted(why)
-        return self._asks(self.machine.on_decided(committed, answer.committed_at, why))
+        return self._requests(self.machine.on_decided(committed, answer.committed_at, why))
 
     def _lose_decision(self, why: str) -> tuple[ShardRequest, ...]:
         self.outcome = OutcomeUnknown(why, transaction_id=self.machine.txn)
-        return self._asks(self.machine.on_decision_lost())
+        return self._requests(self.machine.on_decision_lost())
 
-    def _asks(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:
-        return tuple(map(self._ask, actions))
+    def _requests(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:
+        return tuple(map(self._request, actions))
 
-    def _ask(self, action: Action) -> ShardRequest:
+    def _request(self, action: Action) -> ShardRequest:
         txn = self.machine.txn
         anchor = self.machine.anchor
         if isinstance(action, Prepare):

@@ -1,8 +1,11 @@
-"""Who waits for the locks of one shard, and who goes on when some are given back. Pure.
+"""The queue of requests that wait for locks in one shard, and the rule for which ones to wake.
 
-Invariants: nobody overtakes an older transaction that wants what it wants; who is woken can go on, so a hot key wakes one
-transaction for each that ends, not all of them; whoever stays waits for a lock, for somebody older, or for one who was woken
-just now, and each of these gives something back in the end.
+Invariants:
+
+- No waiter overtakes an older transaction that wants a conflicting lock.
+- A woken waiter can proceed, so each release of a hot key wakes one transaction and not all of them.
+- Every remaining waiter waits for a lock holder, an older waiter, or a waiter that was just woken. Each of
+  those eventually releases its locks.
 """
 
 from __future__ import annotations
@@ -15,27 +18,30 @@ from kvnode.types import Txn
 
 
 class Waiter:
-    """Somebody who waits."""
+    """A transaction or a single write that waits for locks."""
 
     __slots__ = ("age", "is_next", "me", "number", "token", "wanted")
 
     def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: object) -> None:
-        """`me`: the transaction that will hold the locks; None: a write, in whose way nobody's may be."""
+        """Create a waiter.
+
+        `me` is the transaction that will hold the locks, or None for a write that takes none.
+        """
         self.age = age
         self.wanted = wanted
         self.me = me
         self.token = token
         self.is_next = False
-        """It was told to go on."""
+        """True once the waiter has been chosen to proceed."""
         self.number = 0
 
     def order(self) -> tuple[Txn, int]:
-        """The oldest goes first, of equals who came first."""
+        """Return the sort key: oldest first, with ties in order of arrival."""
         return (self.age, self.number)
 
 
 class LockQueue:
-    """Of one shard."""
+    """The lock waiters of one shard, oldest first."""
 
     def __init__(self) -> None:
         self._waiters: list[Waiter] = []
@@ -45,28 +51,28 @@ class LockQueue:
         return len(self._waiters)
 
     def __iter__(self) -> Iterator[Waiter]:
-        """All of them, the oldest first."""
+        """Iterate over a copy of the queue, oldest first."""
         return iter(tuple(self._waiters))
 
     def add(self, waiter: Waiter) -> None:
-        """One more waits."""
+        """Insert a waiter according to its age."""
         self._number += 1
         waiter.number = self._number
         insort(self._waiters, waiter, key=Waiter.order)
 
     def remove(self, waiter: Waiter) -> None:
-        """It waits no more."""
+        """Remove a waiter if it is in the queue."""
         if waiter in self._waiters:
             self._waiters.remove(waiter)
 
     def count_ahead(self, wanted: Locks) -> int:
-        """How many transactions wait for what these locks exclude."""
+        """Return the number of waiting transactions that conflict with `wanted`."""
         mine = _Ahead()
         mine.add(wanted)
         return sum(waiter.me is not None and mine.wants(waiter.wanted) for waiter in self._waiters)
 
     def take_next(self, is_free: Callable[[Locks, Txn | None], bool]) -> list[Waiter]:
-        """Takes out who goes on now. `is_free` says whether nobody holds what would be in the way of such locks."""
+        """Remove and return the waiters that can proceed. `is_free` tests them against the held locks."""
         ahead = _Ahead()
         for waiter in self._waiters:
             waiter.is_next = not ahead.wants(waiter.wanted) and is_free(waiter.wanted, waiter.me)
@@ -79,7 +85,7 @@ class LockQueue:
 
 
 class _Ahead:
-    """What transactions want that come first."""
+    """The locks wanted by the transactions earlier in the queue."""
 
     def __init__(self) -> None:
         self._writes: dict[bytes, None] = {}
@@ -87,13 +93,12 @@ class _Ahead:
         self._ranges: list[Interval] = []
 
     def add(self, locks: Locks) -> None:
-        """One more comes first."""
         self._writes.update(dict.fromkeys(locks.writes))
         self._reads.update(dict.fromkeys(locks.reads))
         self._ranges.extend(locks.ranges)
 
     def wants(self, locks: Locks) -> bool:
-        """Whether these locks exclude any of theirs."""
+        """Return True if `locks` conflicts with any of the wanted locks."""
         writes = self._writes
         reads = self._reads
         return (

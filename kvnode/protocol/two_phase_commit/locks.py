@@ -1,12 +1,11 @@
-"""Which transaction holds which keys of one shard, and who waits for whom.
+"""The transaction lock table of one shard, and the wound-wait rule (Rosenkrantz, Stearns and Lewis 1978).
 
-Owns the rule which locks exclude each other, and wound-wait (Rosenkrantz, Stearns and Lewis 1978). Never waits.
+Written keys are locked exclusively, and read keys are locked shared. A range read takes a shared lock on the
+whole interval, including missing keys, so that no phantom can appear before the transaction ends.
 
-Keys written are locked exclusively, keys read shared, prefixes read shared with all keys in them, also those that do not exist:
-what a range did not find must not appear before the transaction ends.
-
-Invariant: of two transactions whose locks exclude each other the table never holds both (strict two-phase locking: locks are
-taken by a vote and given back by the transaction's end, so every serialization follows the order of the ends).
+Invariant: the table never holds conflicting locks of two transactions. This is strict two-phase locking. A
+vote takes the locks and the transaction's resolution releases them, so transactions serialize in the order in
+which they are resolved.
 """
 
 from __future__ import annotations
@@ -19,30 +18,30 @@ from kvnode.types import Txn
 
 
 class Interval(NamedTuple):
-    """The keys in [start, end); end None: to the last."""
+    """The keys in [start, end). An `end` of None means no upper bound."""
 
     start: bytes
     end: bytes | None
 
     def holds(self, key: bytes) -> bool:
-        """Whether the key is inside."""
+        """Return True if the key is in the interval."""
         return self.start <= key and (self.end is None or key < self.end)
 
 
 class Locks(NamedTuple):
-    """What one transaction needs in one shard."""
+    """The locks that one transaction needs in one shard."""
 
     writes: tuple[bytes, ...] = ()
     reads: tuple[bytes, ...] = ()
     ranges: tuple[Interval, ...] = ()
 
     def cover(self, key: bytes) -> bool:
-        """Whether the key is among them."""
+        """Return True if any of the locks covers the key."""
         return key in self.writes or key in self.reads or any(interval.holds(key) for interval in self.ranges)
 
 
 class LockTable:
-    """Locks by key."""
+    """The locks held in one shard, indexed by transaction and by key."""
 
     def __init__(self) -> None:
         self._held: dict[Txn, Locks] = {}
@@ -51,25 +50,28 @@ class LockTable:
         self._ranges: dict[Txn, tuple[Interval, ...]] = {}
 
     def __bool__(self) -> bool:
-        """Whether anything is locked."""
+        """Return True if any transaction holds locks."""
         return bool(self._held)
+
+    def __contains__(self, txn: Txn) -> bool:
+        return txn in self._held
 
     @property
     def count(self) -> int:
-        """How many locks are held: of keys, and of intervals."""
+        """The number of key locks and range locks held."""
         return len(self._writers) + sum(map(len, self._readers.values())) + self.ranges
 
     @property
     def ranges(self) -> int:
-        """How many intervals are locked."""
+        """The number of range locks held."""
         return sum(map(len, self._ranges.values()))
 
     def held(self, txn: Txn) -> Locks:
-        """What the transaction holds."""
+        """Return the locks that the transaction holds."""
         return self._held.get(txn, Locks())
 
     def take(self, txn: Txn, locks: Locks) -> None:
-        """Gives the locks to the transaction. Nothing of it may be in the way of another's."""
+        """Grant the locks to a transaction. They must not conflict with any held lock."""
         invariant(txn not in self._held, f"transaction {txn} takes locks twice")
         conflicts = self.conflicts(locks)
         invariant(not conflicts, f"transaction {txn} takes locks that {conflicts} holds")
@@ -82,7 +84,7 @@ class LockTable:
             self._ranges[txn] = locks.ranges
 
     def release(self, txn: Txn) -> None:
-        """Takes everything back."""
+        """Release all locks of a transaction."""
         locks = self._held.pop(txn, Locks())
         for key in locks.writes:
             del self._writers[key]
@@ -94,15 +96,15 @@ class LockTable:
         self._ranges.pop(txn, None)
 
     def writer(self, key: bytes) -> Txn | None:
-        """Who has locked the key for writing."""
+        """Return the transaction that holds the key's exclusive lock, if any."""
         return self._writers.get(key)
 
     def writers_within(self, interval: Interval) -> Iterator[Txn]:
-        """Who has locked a key of the interval for writing; a transaction may come several times."""
+        """Yield the holder of each exclusive lock in the interval. A transaction may appear several times."""
         return (txn for key, txn in self._writers.items() if interval.holds(key))
 
     def holders(self, key: bytes) -> Iterator[Txn]:
-        """Everybody in whose way a write of the key would be."""
+        """Yield every transaction whose locks conflict with a write of the key."""
         writer = self._writers.get(key)
         if writer is not None:
             yield writer
@@ -112,11 +114,11 @@ class LockTable:
                 yield txn
 
     def is_locked(self, key: bytes) -> bool:
-        """Whether a write of the key would be in anybody's way."""
+        """Return True if a write of the key would conflict with a held lock."""
         return bool(self._held) and next(self.holders(key), None) is not None
 
     def conflicts(self, wanted: Locks, me: Txn | None = None) -> tuple[Txn, ...]:
-        """Everybody whose locks exclude the wanted ones, each once, `me` left out."""
+        """Return the distinct transactions, other than `me`, whose locks conflict with `wanted`."""
         if not self._held:
             return ()
         found: dict[Txn, None] = {}
@@ -134,8 +136,8 @@ class LockTable:
 
 
 def wounded_by(asker: Txn, holders: Iterable[Txn]) -> tuple[Txn, ...]:
-    """The holders that `asker`, being older, asks to be aborted; for the others, which are older, it waits.
+    """Return the holders that are younger than `asker`, which it tries to abort. It waits for the others.
 
-    All waits that last then go from younger to older transactions: there is no circle of them.
+    Every lasting wait is then of a younger transaction for an older one, so there can be no deadlock.
     """
     return tuple(holder for holder in holders if asker < holder)

@@ -1,4 +1,4 @@
-"""What the shards of a transaction are asked, and how asking may end without an answer."""
+"""The requests that two-phase commit sends to shards, and the errors for requests without a response."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ STATES: dict[State, two_phase_commit_pb2.TransactionState] = {
     State.COMMITTED: COMMITTED,
     State.ABORTED: ABORTED,
 }
-"""What a shard may know of a transaction."""
+"""The protobuf value of each state that a transaction can have in a shard."""
 
 
 class ShardRequest(NamedTuple):
-    """A request to whoever leads the shard. It may be repeated, and is until it is answered or the time is over."""
+    """An idempotent request to a shard's leader, which is retried until it gets a response or times out."""
 
     shard: Shard
     request: Any
 
 
 class NotSent(Exception):
-    """Time is over, and no attempt can have reached a log."""
+    """The request timed out, and no attempt can have reached a log."""
 
     def __init__(self, why: str) -> None:
         super().__init__(why)
@@ -37,27 +37,29 @@ class NotSent(Exception):
 
 
 class InDoubt(NotSent):
-    """Time is over; an attempt may have reached a log, or may yet."""
+    """The request timed out, and an attempt may have reached a log or may still reach one."""
 
 
 def id_of(txn: Txn) -> two_phase_commit_pb2.TransactionId:
-    """As messages name the transaction."""
+    """Convert a transaction id to its protobuf message."""
     return two_phase_commit_pb2.TransactionId(start=txn.start, id=txn.id)
 
 
 def txn_of(pb: two_phase_commit_pb2.TransactionId) -> Txn:
-    """The transaction that the message names."""
+    """Convert a protobuf message to a transaction id."""
     return Txn(pb.start, pb.id)
 
 
 def forget(txn: Txn, anchor: Shard) -> ShardRequest:
-    """Tells the anchor that every participant has applied its decision. Nobody waits for an answer: whoever leads the anchor
-    finds out again if this gets lost."""
+    """Return the request that notifies the anchor that every participant has applied its decision.
+
+    No response is awaited. If the request is lost, the anchor's leader checks the participants again.
+    """
     return ShardRequest(anchor, replication_pb2.ForgetCommand(transactions=[id_of(txn)]))
 
 
 def resolve(txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> ShardRequest:
-    """Tells a participant the end."""
+    """Return the request that sends a transaction's outcome to a participant."""
     return ShardRequest(
         shard,
         two_phase_commit_pb2.ResolveRequest(

@@ -1,6 +1,7 @@
-"""What one shard knows of a transaction, and how that may change; in tables. What is not in a table is a broken invariant.
+"""The transition tables for a transaction's state in a participant shard and in the anchor shard.
 
-The docs' diagrams are made from these tables (`tools/state_tables.py`). Sources: Gray 1978; Gray and Lamport 2006, section 3.
+A transition that is not in a table violates an invariant. `tools/state_tables.py` generates the diagrams in
+the docs from these tables. See Gray 1978, and Gray and Lamport 2006, section 3.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from kvnode.invariant import invariant
 
 
 class State(StrEnum):
-    """Of a transaction, as the textbooks name it."""
+    """The state of a transaction in a coordinator or in a shard."""
 
     INIT = "INIT"
-    """Of a shard: nothing is known of it."""
+    """In a shard, this means that the transaction is unknown."""
     PREPARING = "PREPARING"
     PREPARED = "PREPARED"
-    """Of a shard: it has voted yes, holds locks, and must wait for the decision."""
+    """In a shard, this means that it has voted yes, holds the locks, and must wait for the decision."""
     COMMITTING = "COMMITTING"
     COMMITTED = "COMMITTED"
     ABORTED = "ABORTED"
@@ -26,7 +27,7 @@ class State(StrEnum):
 
 
 class Event(StrEnum):
-    """What an entry of the shard's log wants."""
+    """The transition that an entry in the shard's log requests."""
 
     PREPARE = "prepare"
     COMMIT = "commit"
@@ -37,7 +38,7 @@ Table = Mapping[tuple[State, Event], State]
 
 PARTICIPANT: Table = {
     (State.INIT, Event.PREPARE): State.PREPARED,
-    # A tombstone: a PREPARE that comes later finds it.
+    # Leave a tombstone, which rejects a delayed PREPARE.
     (State.INIT, Event.ABORT): State.ABORTED,
     # Repeated messages change nothing (invariant 9).
     (State.PREPARED, Event.PREPARE): State.PREPARED,
@@ -48,22 +49,23 @@ PARTICIPANT: Table = {
     (State.ABORTED, Event.PREPARE): State.ABORTED,
     (State.ABORTED, Event.ABORT): State.ABORTED,
 }
-"""A shard that only learns decisions. No COMMIT without its vote; no second decision that differs from the first."""
+"""The transitions of a participant. It cannot commit without having voted, and cannot change an outcome."""
 
 ANCHOR: Table = {
     **PARTICIPANT,
-    # The first decision in this log wins (invariant 10), whatever is asked for later.
+    # The first decision in the anchor's log wins, whatever is requested later (invariant 10).
     (State.COMMITTED, Event.ABORT): State.COMMITTED,
     (State.ABORTED, Event.COMMIT): State.ABORTED,
-    # Without the anchor's own vote in the same log nothing can be committed: a push came first, and its tombstone is forgotten.
+    # A commit needs the anchor's own vote in the same log. Without one, a push came first and its tombstone
+    # has been evicted.
     (State.INIT, Event.COMMIT): State.ABORTED,
 }
-"""The shard whose log decides."""
+"""The transitions of the anchor, whose log records the decision."""
 
 
 def next_state(table: Table, state: State, event: Event, what: str) -> State:
-    """The state after the event. `what` names the transaction where the table has none."""
+    """Return the state after `event`. `what` names the transaction in the error for an invalid transition."""
     following = table.get((state, event))
-    invariant(following is not None, f"{what}: {event} in state {state} cannot be")
+    invariant(following is not None, f"{what}: {event} is invalid in state {state}")
     assert following is not None
     return following

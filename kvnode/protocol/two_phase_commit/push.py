@@ -1,6 +1,7 @@
-"""What a shard's leader asks to end a transaction whose coordinator does not. Pure; whoever drives it decides when it is time.
+"""Recovery steps with which a shard's leader resolves a transaction that its coordinator has not resolved.
 
-A generator yields one question, and is sent the answer; or several requests at once, and goes on when all are answered.
+Each function is a generator, and the caller decides when to run it. It yields either one request and receives
+the response, or a list of requests and resumes when all have been answered.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ Steps = Generator[ShardRequest | list[ShardRequest], Any, bool]
 
 
 def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps:
-    """For a shard that has voted. What does the anchor's log say? It must say something final now, which is ABORT where there
-    is not a decision; then these shards are told. Answers whether it is committed."""
+    """Get a final decision from the anchor and send it to `shards`. Return True if the transaction committed.
+
+    The anchor aborts the transaction if it is still undecided.
+    """
     end = yield ShardRequest(
         anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)
     )
@@ -29,7 +32,7 @@ def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps:
 
 
 def spread(txn: Txn, anchor: Shard, shards: Iterable[Shard], succeeded: bool, committed_at: Hlc) -> Steps:
-    """For an anchor that has decided to commit: these participants may not know, and are told again."""
+    """Resend the anchor's commit decision to the participants that may have missed it."""
     yield [resolve(txn, shard, True, succeeded, committed_at) for shard in shards]
     yield forget(txn, anchor)
     return True

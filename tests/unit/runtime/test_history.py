@@ -67,7 +67,7 @@ class Machine:
 
 def started(to: int = NODE_STATE_RECOVERING) -> Transition:
     """The detector's word about its own node, at the first tick."""
-    return Transition("n1", NODE_STATE_INACTIVE, to, "says so itself", 0)  # type: ignore[arg-type]
+    return Transition("n1", NODE_STATE_INACTIVE, to, "self-reported", 0)  # type: ignore[arg-type]
 
 
 def test_history_of_a_failure_says_how_long_it_had_been_silent() -> None:
@@ -107,11 +107,11 @@ def test_history_of_a_restart_says_when_the_life_before_was_last_alive() -> None
     machine.now += 100
     machine.restarted()
     machine.history.on_transition(
-        Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_ACTIVE, "says so itself", 1)
+        Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_ACTIVE, "self-reported", 1)
     )
     machine.history.on_transition(started())
     machine.history.on_transition(
-        Transition("n1", NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, "says so itself", 0)
+        Transition("n1", NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, "self-reported", 0)
     )
     told = [(event.node, event.incarnation, event.last_alive_ms) for event in machine.history.events]
     assert told == [("n1", 1, 0), ("n2", 1, 0), ("n1", 2, alive_ms), ("n1", 2, 0)]

@@ -88,7 +88,7 @@ def test_retry_of_a_transaction_is_answered_with_its_first_response() -> None:
     nothing = part(compare=[exists])
     first = machine.transact(one, request=request(A, 1))
     empty = machine.transact(part(compare=[kv_pb2.Compare(key=b"x", exists=True)]), request=request(A, 2))
-    assert not kv_pb2.TxnResponse.FromString(empty).succeeded
+    assert not kv_pb2.TxnResponse.FromString(empty.response).succeeded
     machine.delete()
     machine = machine.reloaded()
     assert machine.transact(one, request=request(A, 1)) == first

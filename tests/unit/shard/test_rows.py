@@ -49,12 +49,12 @@ def test_version_with_a_damaged_origin_or_flags_is_corrupt() -> None:
 
 def test_snapshot_without_its_position_is_refused() -> None:
     """It replaced the rows before, and halted the node afterwards."""
-    with pytest.raises(Corrupt, match="not whole"):
+    with pytest.raises(Corrupt, match="incomplete"):
         list(checked([], Position(1, 1)))
 
 
 def test_snapshot_with_rows_of_this_replica_alone_is_refused() -> None:
     """Eventual writes that wait are each replica's own."""
-    with pytest.raises(Corrupt, match="this release does not know"):
+    with pytest.raises(Corrupt, match="of an unknown kind"):
         list(checked([(b"l1", b"")], Position(1, 1)))
     assert META == b"m"

@@ -10,6 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import CompareFailed
 from kvnode.invariant import InvariantViolated
+from kvnode.shard.apply_result import Sequenced
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine, WriteResult
 from kvnode.shard.superseded import operation_id, parse_operation_id
@@ -110,7 +111,7 @@ def test_eventual_write_sequenced_takes_effect_once() -> None:
     """Exactly once by the watermark: a second place for the same write has no effect."""
     machine = Machine()
     machine.sequence(eventual(1))
-    assert machine.sequence(eventual(1, value=b"again")) == [(B, 1)]
+    assert machine.sequence(eventual(1, value=b"again")) == Sequenced({B: 1})
     version = machine.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.node, version.strong_index) == (b"e", 1, "b", 0)

@@ -8,6 +8,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.shard.apply_result import Sequenced
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 from tests.support.state_machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
@@ -29,7 +30,7 @@ def locked(*operations: object) -> Machine:
 def test_write_of_a_locked_key_has_its_place_and_waits() -> None:
     """It is sequenced, so that it is not sent again; it has no effect before the transaction ends."""
     machine = locked()
-    assert machine.sequence(eventual(1)) == [(B, 1)]
+    assert machine.sequence(eventual(1)) == Sequenced({B: 1})
     assert (machine.sequenced[B], machine.value(), len(machine.waiting)) == (1, None, 1)
     assert (machine.waiting.has(B, 1), machine.waiting.has(B, 2), len(machine.placed)) == (True, False, 0)
     machine.decide(ONE, commit=False)

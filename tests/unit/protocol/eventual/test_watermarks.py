@@ -60,5 +60,5 @@ def test_stored_watermarks_come_back() -> None:
 
 def test_stored_origin_twice_is_damage() -> None:
     """Two numbers for one life: no replica wrote that."""
-    with pytest.raises(ValueError, match="comes twice"):
+    with pytest.raises(ValueError, match="duplicate watermark"):
         decode_watermarks(marks().encode() * 2)

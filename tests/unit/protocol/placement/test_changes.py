@@ -84,26 +84,26 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             3,
             add("n2", "elsewhere:1"),
             (),
-            "n2 is a member at h2:1 already: to move it, restart it with the new",
+            "n2 is already a member at h2:1: to move it, restart it with the new",
         ),
-        (3, 3, add("n4", "h2:1"), (), "h2:1 is n2 already"),
+        (3, 3, add("n4", "h2:1"), (), "h2:1 is already the address of n2"),
         (limits.NODES_MAX, 3, add("new", "h:1"), (), f"the maximum is {limits.NODES_MAX}"),
-        (3, 3, replace("n2"), (), "n2 answers and has its data: drain it instead"),
+        (3, 3, replace("n2"), (), "n2 is running and has its data: drain it instead"),
         (
             3,
             3,
             replace("n2", by="n7"),
             ("n2",),
-            "n7 is no member, and does not wait to be one: start it, or add it first",
+            "n7 is not a member and is not waiting to join: start it, or add it first",
         ),
         (
             3,
             3,
             replace("n2"),
             ("n2", "n3"),
-            "shard 0 has 1 of 3 copies left, and nobody can decide: start the nodes",
+            "shard 0 has no majority, with 1 of 3 replicas left: start the nodes",
         ),
-        (3, 1, replace("n1"), ("n1",), "has no copy but that of n1, which does not answer: start the nodes"),
+        (3, 1, replace("n1"), ("n1",), "is on n1, which does not answer: start the nodes"),
         (1, 3, remove("n1"), (), "n1 is the last node that holds data: add another one first"),
         (1, 3, drain("n1", copies=1), (), "n1 is the last node that holds data"),
         (
@@ -111,7 +111,7 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             3,
             drain("n3"),
             (),
-            "3 copies need 3 nodes and 2 would be left: add one first, or say --copies 1",
+            "3 replicas need 3 nodes, but only 2 would be left: add a node first, or pass --replication-factor 1",
         ),
         (
             3,
@@ -140,13 +140,13 @@ def test_change_that_can_never_come_true_is_refused_with_what_to_do(
 @pytest.mark.parametrize(
     ("wish", "field", "says"),
     [
-        (Wish(), "change", "none is named"),
-        (add("n5"), "add.address", 'say where n5 will be reached: "host:port"'),
+        (Wish(), "change", "missing; set one of"),
+        (add("n5"), "add.address", 'give the address of n5 as "host:port"'),
         (replace("n9"), "replace.name", "'n9' is not a member; the members are n1, n2, n3, n4"),
         (drain("n9"), "name", "'n9' is not a member"),
         (remove("x" * 999), "name", f"'{'x' * 64}' is not a member"),
-        (Wish(copies=0), "copies", "0; a shard has 1 to 7"),
-        (Wish(copies=8), "copies", "8; a shard has 1 to 7"),
+        (Wish(copies=0), "copies", "0; the replication factor must be 1 to 7"),
+        (Wish(copies=8), "copies", "8; the replication factor must be 1 to 7"),
     ],
 )
 def test_change_that_means_nothing_is_refused_with_its_field(wish: Wish, field: str, says: str) -> None:
@@ -180,7 +180,7 @@ def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
     """One that waits is a member at once; another one is invited, and becomes one with its data directory."""
     known = cluster()
     joins = decide(known, add("n5"), view(waiting=["n5"]))
-    assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will lead nothing",))
+    assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will not lead any shard",))
     assert (joins.map.members[-1].uid, joins.map.members[-1].address) == ("new-disk-of-n5", "new-n5:1")
     invited = decide(known, add("n5", "h5:1"), view())
     assert invited.said == "n5 is invited: it joins when it starts"
@@ -190,7 +190,7 @@ def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
         members_pb2.Admission(name="n5", uid="other"),
         members_pb2.Admission(name="n6", uid="other"),
     ):
-        with pytest.raises(ChangeRefused, match="not invited any more"):
+        with pytest.raises(ChangeRefused, match="no longer invited"):
             admitted(come, other)
 
 
@@ -199,15 +199,15 @@ def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
     known = cluster()
     down = ["n4"]
     later = decide(known, replace("n4"), view(down))
-    assert later.said == "n4~2 takes the place of n4: start n4 with an empty data directory"
+    assert later.said == "n4~2 replaces n4: start n4 with an empty data directory"
     assert plans(later.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
     now = decide(known, replace("n4"), view(down, waiting=["n4"]))
-    assert (now.said, now.map.members[-1].uid) == ("n4~2 takes the place of n4", "new-disk-of-n4")
+    assert (now.said, now.map.members[-1].uid) == ("n4~2 replaces n4", "new-disk-of-n4")
     by_newcomer = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
-    assert (by_newcomer.said, by_newcomer.map.members[-1].name) == ("n5 takes the place of n4", "n5")
+    assert (by_newcomer.said, by_newcomer.map.members[-1].name) == ("n5 replaces n4", "n5")
     drained = decide(known, drain("n3"), view()).map
     by_member = decide(drained, replace("n4", by="n3"), view(down))
-    assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 takes the place of n4", HOLDS)
+    assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 replaces n4", HOLDS)
 
 
 def test_lost_node_that_is_replaced_by_itself_gets_another_life() -> None:
@@ -220,10 +220,10 @@ def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> 
     """Another new directory waits under the same name; before it does the wish is only a repeated one."""
     once = decide(cluster(), replace("n4"), view(["n4"], waiting=["n4"])).map
     down = ["n4", "n4~2"]
-    assert decide(once, replace("n4"), view(down)).said == "n4 is being replaced already"
+    assert decide(once, replace("n4"), view(down)).said == "n4 is already being replaced"
     waiting = {"n4": JoinCandidate("third-disk-of-n4", "new-n4:1")}
     again = decide(once, replace("n4"), view(down)._replace(waiting=waiting))
-    assert (again.said, again.map.members[-1].uid) == ("n4~3 takes the place of n4~2", "third-disk-of-n4")
+    assert (again.said, again.map.members[-1].uid) == ("n4~3 replaces n4~2", "third-disk-of-n4")
     assert plans(again.map)["n4~2"] == REMOVE
 
 
@@ -246,30 +246,30 @@ def test_member_that_shall_go_is_forgotten_once_it_holds_nothing() -> None:
 def test_copies_wanted_may_be_more_than_there_are_nodes_for() -> None:
     """The wish stays, and the operator is told."""
     decision = decide(cluster(), Wish(copies=5), view())
-    assert (decision.map.copies, decision.said) == (5, "each shard gets 5 copies")
-    assert decision.warnings == ("there are 4 nodes: more copies come with more nodes",)
+    assert (decision.map.copies, decision.said) == (5, "each shard gets 5 replicas")
+    assert decision.warnings == ("there are only 4 nodes: add nodes to get more replicas",)
 
 
 # ---- whatever is asked for --------------------------------------------------------------------------------------------------
 
 
 REPEATED = {
-    "add one that waits": (add("n5"), view(waiting=["n5"]), "n5 is a member already"),
-    "invite": (add("n5", "h5:1"), view(), "n5 is a member already"),
-    "replace": (replace("n4"), view(["n4"]), "n4 is being replaced already"),
+    "add one that waits": (add("n5"), view(waiting=["n5"]), "n5 is already a member"),
+    "invite": (add("n5", "h5:1"), view(), "n5 is already a member"),
+    "replace": (replace("n4"), view(["n4"]), "n4 is already being replaced"),
     "replace by one that waits": (
         replace("n4"),
         view(["n4"], waiting=["n4"]),
-        "n4 is being replaced already",
+        "n4 is already being replaced",
     ),
     "replace by another": (
         replace("n4", by="n5"),
         view(["n4"], waiting=["n5"]),
-        "n4 is being replaced already",
+        "n4 is already being replaced",
     ),
-    "drain": (drain("n4"), view(), "n4 is being drained already"),
-    "remove": (remove("n4"), view(), "n4 is being removed already"),
-    "copies": (Wish(copies=1), view(), "each shard has 1 copies already"),
+    "drain": (drain("n4"), view(), "n4 is already being drained"),
+    "remove": (remove("n4"), view(), "n4 is already being removed"),
+    "copies": (Wish(copies=1), view(), "the replication factor is already 1"),
 }
 
 

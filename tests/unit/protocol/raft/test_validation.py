@@ -36,12 +36,12 @@ def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend
     [
         (append((1, 1), 3), "entry 2 is committed here with term 2, not 3"),
         (append((2, 1)), "entry 2 is committed here"),
-        (append((3, 2), 3, 2), "is behind one of term 3"),
+        (append((3, 2), 3, 2), "follows an entry of term 3"),
         (append((3, 2), 4), "in an append of term 3"),
         (append((0, 0), 0), "term 0"),
-        (append((3, 4)), "no log has entry 3 of term 4"),
-        (append((3, 0)), "no log has entry 3 of term 0"),
-        (append((2**64 - 1, 2)), "no log has"),
+        (append((3, 4)), "previous_index=3, previous_term=4"),
+        (append((3, 0)), "previous_index=3, previous_term=0"),
+        (append((2**64 - 1, 2)), "impossible append"),
         (append((3, 2), 3, kind=0), "not a command"),
         (append((3, 2), 3, kind=3), "not a command"),
         (append((3, 2), 3, data=b"\xff"), "not a command"),
@@ -67,8 +67,8 @@ def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, da
     ("sender", "term", "says"),
     [
         ("n2", 3, "n3 leads shard 0 in term 3"),
-        ("n2", 2**63, "out of reach"),
-        ("n2", 2**62 + 1, "out of reach"),
+        ("n2", 2**63, "too far ahead"),
+        ("n2", 2**62 + 1, "too far ahead"),
     ],
 )
 def test_leader_that_cannot_be_is_refused_with_the_reason(sender: str, term: int, says: str) -> None:
