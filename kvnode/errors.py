@@ -134,14 +134,6 @@ class LeaseEnded(KvnodeError):
     definite = True
 
 
-class Unsupported(KvnodeError):
-    """The request needs a higher cluster version than the cluster has."""
-
-    code = 12
-    reason = "UNSUPPORTED"
-    definite = True
-
-
 class Compacted(KvnodeError):
     """The replica no longer has the events that a watch needs next."""
 

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
-from kvnode import cluster_version
 from kvnode.api.admission import AdmissionController
 from kvnode.api.kv_service import KvService
 from kvnode.api.validation.peer import PeerValidator
@@ -97,7 +96,6 @@ class Core:
         """Update the shared state that is derived from the cluster map."""
         self.shard_map.follow(cluster_map)
         self.wal.level = cluster_map.level
-        self.replica_set.set_level(cluster_map.level)
 
 
 def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> tuple[Core, Recovered]:
@@ -110,15 +108,12 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
-    if cluster_map.level >= cluster_version.BACKUP:
-        with suppress(OutOfSpace):  # A later start tries again.
-            env.store.add_checksums()
+    with suppress(OutOfSpace):  # A later start tries again.
+        env.store.add_checksums()
     me = Origin(identity.node, identity.incarnation)
     clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
     shard_map = ShardMap.of(cluster_map)
-    replica_set = ReplicaSet(
-        me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map, cluster_map.level
-    )
+    replica_set = ReplicaSet(me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map)
     wal.level = cluster_map.level
     replica_set.open_recovered(cluster_map, recovered, wal)
     detection = FailureDetectionSettings(**config.failure_detection.model_dump())

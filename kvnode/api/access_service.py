@@ -6,7 +6,6 @@ import math
 from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
-from kvnode import cluster_version
 from kvnode.api.members_admin import MapChangeClient
 from kvnode.grpc_status import answer
 from kvnode.membership.controller import ClusterMapController
@@ -55,5 +54,4 @@ class AccessService(access_pb2_grpc.AccessServicer):
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
         self._proposer.check_not_split()
-        cluster_version.require(self._controller.map.level, cluster_version.ACCESS, "users, roles and tokens")
         return (await self._changes.request(members_pb2.ChangeRequest(access=request))).access

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
-from kvnode import __version__, cluster_version, limits
+from kvnode import __version__, limits
 from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, BackupParticipant
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.peer.transport import PeerUnreachable, Transport
@@ -100,7 +100,6 @@ class BackupCoordinator(Subsystem):
 
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """One attempt. Raises `Unavailable` where another may succeed."""
-        cluster_version.require(self._cluster_map().level, cluster_version.BACKUP, "backups")
         self._proposer.check_serving()
         self._proposer.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from kvapi.v1 import replication_pb2
-from kvnode import cluster_version, limits
+from kvnode import limits
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
@@ -66,7 +66,6 @@ class ReplicaSet:
         loop: asyncio.AbstractEventLoop,
         recovered: Recovered,
         shard_map: ShardMap,
-        cluster_level: int,
     ) -> None:
         self._me = me
         self._config = config
@@ -75,7 +74,6 @@ class ReplicaSet:
         self._rng = rng
         self._loop = loop
         self._map = shard_map
-        self._level = cluster_level
         self.replicas: dict[Shard, Replica] = {}
         self.stored: dict[Shard, Replica] = {}
         """Those whose rows are on this disk, and are flushed: also one that was given up, and still has something to do."""
@@ -87,12 +85,6 @@ class ReplicaSet:
         """The end of the log of each replica that was removed from this node."""
         self.hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
         """The term and vote with which a shard that returns to this node resumes."""
-
-    def set_level(self, cluster_level: int) -> None:
-        """Apply the cluster's level to all present and future replicas."""
-        self._level = cluster_level
-        for replica in self.replicas.values():
-            replica.is_of_next_level = cluster_level > cluster_version.MAX_SUPPORTED
 
     # ---- the start --------------------------------------------------------------------------------------------------
 
@@ -140,7 +132,6 @@ class ReplicaSet:
             floor=self.floors.get(shard, (0, 0)),
         )
         replica.on_configured = self.serve_if_due
-        replica.is_of_next_level = self._level > cluster_version.MAX_SUPPORTED
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 
