@@ -1,7 +1,7 @@
-"""A cluster on paper: what happens to its nodes by a schedule, and what each of them records of it.
+"""A model of a cluster that turns a fault schedule into the availability records of its nodes.
 
-Owns the truth, and the records that nodes would make of it: heartbeats, silence until FAILED, another node's word for a
-suspect, goodbyes, starts, wall clocks that differ. Each step is 50 ms, as the nodes' own housekeeping. Judges nothing.
+It models heartbeats, failure detection, indirect probes, graceful shutdowns, restarts and clock skew. Time
+advances in steps of 50 ms, like the nodes' housekeeping.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ EPOCH_MS = 1_700_000_000_000
 STEP_MS = 50
 HEARTBEAT_MS = 200
 DETECTION_MS = (700, 1600)
-"""Silence until FAILED."""
+"""The range of the time without heartbeats after which a peer is declared FAILED."""
 REPAIR_MS = 300
-"""From the start of a process to ACTIVE."""
+"""The time from the start of a process until it is ACTIVE."""
 ALIVE_INTERVAL_MS = 2000
 
 
 @dataclass
 class View:
-    """What one node thinks of another."""
+    """One node's view of a peer."""
 
     heard_ms: int
     limit_ms: int
@@ -44,7 +44,7 @@ class View:
 
 @dataclass
 class Node:
-    """One node: its process, its memory, its disk."""
+    """The process state and the durable records of one modelled node."""
 
     name: str
     skew_ms: int
@@ -58,18 +58,21 @@ class Node:
     state: NodeState = NODE_STATE_INACTIVE
     events: list[cluster_pb2.NodeEvent] = field(default_factory=list)
     held_alive_ms: int = 0
-    """What the disk of the life before says."""
+    """The last liveness timestamp that the previous incarnation wrote to disk."""
     record: cluster_pb2.AvailabilityResponse = field(default_factory=cluster_pb2.AvailabilityResponse)
-    """Its leaderships."""
+    """The message that holds the node's leadership records."""
 
     @property
     def leaderships(self) -> Any:
-        """A repeated field."""
+        """The repeated `leaderships` field of `record`."""
         return self.record.leaderships
 
 
 class World:
-    """Nodes n1, n2, ... Say what happens at which moment, then `run`; all times are milliseconds since the beginning."""
+    """A modelled cluster of nodes n1, n2, and so on.
+
+    Schedule events first, then call `run`. Times are milliseconds since the start of the model.
+    """
 
     def __init__(
         self,
@@ -87,40 +90,43 @@ class World:
         for name in self.nodes:
             self._start(name)
 
-    # ---- what happens ----------------------------------------------------------------------------------------------
+    # ---- Scheduling events ----
 
     def at(self, at_ms: int, do: Callable[..., None], *args: object) -> None:
-        """`do` at a moment."""
+        """Schedule the call `do(*args)` at `at_ms`."""
         self._due.append((at_ms, len(self._due), lambda: do(*args)))
 
     def crash(self, name: str, from_ms: int, to_ms: int | None = None) -> None:
-        """kill -9; started again at `to_ms`."""
+        """Kill the node at `from_ms`, and restart it at `to_ms`."""
         self.at(from_ms, self._end, name)
         if to_ms is not None:
             self.at(to_ms, self._start, name)
 
     def stop(self, name: str, from_ms: int, to_ms: int | None = None) -> None:
-        """SIGTERM: it says goodbye first, for a heartbeat."""
-        self.at(from_ms, self._say_goodbye, name)
+        """Stop the node gracefully at `from_ms`, and restart it at `to_ms`.
+
+        The node announces its shutdown for two heartbeat intervals before it exits.
+        """
+        self.at(from_ms, self._announce_shutdown, name)
         self.at(from_ms + 2 * HEARTBEAT_MS, self._end, name)
         if to_ms is not None:
             self.at(to_ms, self._start, name)
 
     def pause(self, name: str, from_ms: int, to_ms: int | None = None) -> None:
-        """SIGSTOP, and SIGCONT."""
+        """Suspend the node at `from_ms` and resume it at `to_ms`, like SIGSTOP and SIGCONT."""
         self.at(from_ms, setattr, self.nodes[name], "paused", True)
         if to_ms is not None:
             self.at(to_ms, self._resume, name)
 
     def cut(self, one: Iterable[str], others: Iterable[str], from_ms: int, to_ms: int | None = None) -> None:
-        """Nothing passes between two groups."""
+        """Partition two groups of nodes from `from_ms` until `to_ms`."""
         pairs = [pair for a in one for b in others for pair in ((a, b), (b, a))]
         self.at(from_ms, self._cut.update, pairs)
         if to_ms is not None:
             self.at(to_ms, self._cut.subtract, pairs)
 
     def run(self, to_ms: int) -> None:
-        """Up to a moment."""
+        """Advance the model to `to_ms`."""
         due = sorted(self._due)
         while self.now_ms < to_ms:
             while due and due[0][0] <= self.now_ms:
@@ -132,7 +138,7 @@ class World:
         self._due = due
 
     def answers(self, *without: str) -> list[cluster_pb2.AvailabilityResponse]:
-        """The records of the nodes that answer now."""
+        """Return the records of the nodes that are running and not paused, except those in `without`."""
         return [
             cluster_pb2.AvailabilityResponse(
                 node=node.name,
@@ -146,11 +152,11 @@ class World:
         ]
 
     def wall_ms(self, name: str) -> int:
-        """A node's clock."""
+        """Return the node's wall-clock time, including its skew."""
         return EPOCH_MS + self.now_ms + self.nodes[name].skew_ms
 
     def lead(self, name: str, shard: int, term: int, previous: str, leaderless_ms: int, cause: str) -> None:
-        """A node comes to lead a shard just now; the others hear of it a moment later."""
+        """Record that `name` becomes the leader of `shard` now. Reachable peers record it one step later."""
         for node in self.nodes.values():
             if node.name == name or self._reaches(node, self.nodes[name]):
                 late_ms = 0 if node.name == name else STEP_MS
@@ -167,7 +173,7 @@ class World:
                     ),
                 )
 
-    # ---- a process -------------------------------------------------------------------------------------------------
+    # ---- Node behaviour ----
 
     def _start(self, name: str) -> None:
         node = self.nodes[name]
@@ -190,9 +196,9 @@ class World:
         node = self.nodes[name]
         node.paused = False
         for view in node.views.values():
-            view.heard_ms = self.now_ms  # its own stall is nobody's silence
+            view.heard_ms = self.now_ms  # A node does not blame its peers for its own stall.
 
-    def _say_goodbye(self, name: str) -> None:
+    def _announce_shutdown(self, name: str) -> None:
         self.nodes[name].stopped = True
 
     def _limit_ms(self) -> int:
@@ -213,7 +219,7 @@ class World:
             other = self.nodes[name]
             if self._reaches(node, other):
                 if beats or view.state == NODE_STATE_FAILED:
-                    self._hear(node, other, view)
+                    self._on_heartbeat(node, other, view)
             elif (
                 self.now_ms - view.heard_ms >= view.limit_ms
                 and view.state != NODE_STATE_FAILED
@@ -233,9 +239,9 @@ class World:
             and not self._cut[one.name, other.name]
         )
 
-    def _hear(self, node: Node, other: Node, view: View) -> None:
+    def _on_heartbeat(self, node: Node, other: Node, view: View) -> None:
         if other.state == NODE_STATE_INACTIVE and not other.stopped:
-            return  # it has not begun to speak
+            return  # The peer does not send heartbeats yet.
         view.heard_ms, view.limit_ms = self.now_ms, self._limit_ms()
         view.incarnation = other.incarnation
         view.left = other.stopped

@@ -15,7 +15,7 @@ from typer.main import get_command
 from kvctl.app import app
 
 PROGRAM = get_command(app)
-"""Made once: it takes longer than most commands do."""
+"""The kvctl command, built once because building it takes longer than running most commands."""
 
 
 @dataclass
@@ -28,12 +28,12 @@ class Result:
 
     @property
     def json(self) -> Any:
-        """Its standard output."""
+        """The standard output, parsed as JSON."""
         return json.loads(self.out)
 
     @property
     def error(self) -> Any:
-        """Its JSON error."""
+        """The error object, parsed from the JSON on standard error."""
         return json.loads(self.err)["error"]
 
 
@@ -42,10 +42,10 @@ Run = Callable[..., Result]
 
 @pytest.fixture
 def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Run:
-    """Runs `kvctl` with arguments, with a home of its own."""
+    """Provide a function that runs `kvctl` with a temporary state directory."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("KVCTL_ENDPOINTS", raising=False)
-    # kvctl skips a node that takes its share of the timeout, which must not happen merely because the machine is busy.
+    # kvctl skips a node that uses up its share of the timeout. A busy machine must not trigger that.
     monkeypatch.setattr("kvctl.cli.options.TIMEOUT_S", 60.0)
 
     def command(*arguments: str) -> Result:
@@ -61,7 +61,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
 
 
 class Screen(io.TextIOWrapper):
-    """A standard output that one can look at byte by byte, and that may be a terminal."""
+    """A replacement for stdout that records the bytes written and can pretend to be a terminal."""
 
     def __init__(self, *, is_terminal: bool) -> None:
         self.raw_bytes = io.BytesIO()
@@ -69,7 +69,6 @@ class Screen(io.TextIOWrapper):
         super().__init__(self.raw_bytes, encoding="utf-8", write_through=True)
 
     def isatty(self) -> bool:
-        """As told."""
         return self.is_terminal
 
     @property

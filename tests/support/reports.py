@@ -1,7 +1,4 @@
-"""Reports to draw, and a look at what was drawn.
-
-Owns no judgement: `report` makes a whole report of small parts, `Seen` reads a page as a browser would.
-"""
+"""Builds sample data for `kvctl report`, and parses the rendered HTML for assertions."""
 
 from __future__ import annotations
 
@@ -30,7 +27,6 @@ GET = Kind("get", "strong")
 
 
 def histogram(values_us: Iterable[int]) -> Histogram:
-    """Of some values."""
     made = Histogram()
     for value in values_us:
         made.record(value)
@@ -38,7 +34,10 @@ def histogram(values_us: Iterable[int]) -> Histogram:
 
 
 def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: int = 1000) -> OverTime:
-    """Intervals with these means; None: one without requests."""
+    """Return one interval per argument, with these mean stage durations.
+
+    None is an interval without requests.
+    """
     intervals = [
         LatencyBucket(AT_MS + place * step_ms, requests, {stage: ms * 1e6 for stage, ms in means.items()})
         for place, means in enumerate(means_ms)
@@ -50,7 +49,10 @@ def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: i
 
 
 def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> Availability:
-    """A minute of three nodes and one shard: one was down from the 15th to the 30th second and led the shard before."""
+    """Return one minute of availability data for three nodes and one shard.
+
+    `node` leads the shard at first and is down from 15 s to 30 s. `leader` takes over at 16 s.
+    """
     window = Interval(AT_MS, AT_MS + 60_000)
     outage = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), reason=why)
     gap = Outage(Interval(AT_MS + 15_000, AT_MS + 16_000), reason=why)
@@ -71,7 +73,7 @@ def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> A
 
 
 def report(**changes: Any) -> Report:
-    """A live cluster's, with everything but slow requests; `changes`: fields that differ."""
+    """Return a report of a live cluster without slow requests. `changes` overrides its fields."""
     given: dict[str, Any] = {
         "sources": Sources(AT_MS, asked=["127.0.0.1:7401"], spans=100, requests=20),
         "cluster_id": "0123456789abcdef",
@@ -94,17 +96,17 @@ def report(**changes: Any) -> Report:
 
 @dataclass
 class Element:
-    """One of a page."""
+    """An element of a parsed HTML page."""
 
     name: str
     attributes: dict[str, str | None]
     text: str = ""
-    """All that is in it."""
+    """The text of the element and all its descendants."""
 
 
 @dataclass
-class Seen(html.parser.HTMLParser):
-    """A page, read."""
+class ParsedPage(html.parser.HTMLParser):
+    """A parsed HTML page. Parsing asserts that the tags are properly nested."""
 
     elements: list[Element] = field(default_factory=list)
 
@@ -116,28 +118,27 @@ class Seen(html.parser.HTMLParser):
         self.close()
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """An element begins."""
         made = Element(tag, dict(attrs))
         self.elements.append(made)
         if tag not in ("meta", "link", "br", "hr", "col", "img"):
             self._open.append(made)
 
     def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        """An element without content."""
         self.elements.append(Element(tag, dict(attrs)))
 
     def handle_endtag(self, tag: str) -> None:
-        """An element ends; of what is well formed the last that began."""
-        assert self._open, f"</{tag}> ends nothing"
+        assert self._open, f"</{tag}> has no opening tag"
         assert self._open.pop().name == tag
 
     def handle_data(self, data: str) -> None:
-        """Text."""
         for element in self._open:
             element.text += data
 
     def all(self, name: str = "", class_: str = "", **attributes: str) -> list[Element]:
-        """Elements of a name, with a class among theirs, and with attributes; "_" stands for "-"."""
+        """Return the elements with this tag name, class and attributes.
+
+        In attribute names, "_" stands for "-".
+        """
         wanted = {key.rstrip("_").replace("_", "-"): value for key, value in attributes.items()}
         return [
             element

@@ -1,6 +1,6 @@
-"""Traces as the store makes them, without the store: spans with chosen durations, and their OTLP JSON.
+"""Builds synthetic traces with chosen durations, and encodes them as OTLP JSON.
 
-Owns no judgement. Times are milliseconds from EPOCH_NS, by the client's clock; `skew_ms` says how wrong a node's clock is.
+Times are milliseconds since EPOCH_NS on the client's clock. `skew_ms` is the offset of each node's clock.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Scene:
     trace_id: str = TRACE
     skew_ms: Mapping[str, float] = field(default_factory=dict)
     at_ms: float = 0
-    """Where 0 is."""
+    """The offset from EPOCH_NS that is added to all times of this trace."""
     spans: list[Span] = field(default_factory=list)
     numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
@@ -43,7 +43,10 @@ class Scene:
         failed: bool = False,
         **attributes: Any,
     ) -> Span:
-        """One span; attributes with "__" for the dots: kvnode__shard=3. `node` "": the client's."""
+        """Add a span and return it. An empty `node` makes it a span of the client process.
+
+        In attribute names, "__" stands for a dot, as in `kvnode__shard=3`.
+        """
         skew_ms = self.skew_ms.get(node, 0) + self.at_ms
         span = Span(
             self.trace_id,
@@ -65,13 +68,13 @@ class Scene:
     def stage(
         self, name: str, start_ms: float, end_ms: float, parent: Span, *, node: str = "", **attributes: Any
     ) -> Span:
-        """A stage of `parent`."""
+        """Add a stage span below `parent`."""
         return self.add(name, start_ms, end_ms, parent, node=node, kvnode__stage=name, **attributes)
 
     def client(
         self, operation: str, start_ms: float, end_ms: float, parent: Span | None = None, **attributes: Any
     ) -> Span:
-        """The SDK's span of an operation."""
+        """Add the SDK's span of an operation."""
         given = {
             "db__system__name": "kvnode",
             "db__operation__name": operation,
@@ -91,7 +94,7 @@ class Scene:
         kind: str = "server",
         **more: Any,
     ) -> Span:
-        """A node's span of an operation."""
+        """Add a node's span of an operation."""
         given = {
             "db__system__name": "kvnode",
             "db__operation__name": operation,
@@ -105,7 +108,7 @@ class Scene:
     def stages(
         self, parent: Span, node: str, start_ms: float, durations_ms: Mapping[str, float], **attributes: Any
     ) -> float:
-        """Stages one after the other; where the last ends. `attributes`: of one stage, by its name."""
+        """Add consecutive stages and return the end time of the last. `attributes` is keyed by stage name."""
         at = start_ms
         for name, duration_ms in durations_ms.items():
             self.stage(name, at, at + duration_ms, parent, node=node, **attributes.get(name, {}))
@@ -115,7 +118,7 @@ class Scene:
 
 @dataclass(frozen=True)
 class Follower:
-    """How long a follower's append took."""
+    """The durations of a follower's append, in milliseconds."""
 
     network: float = 0.2
     wal_queue: float = 0.0
@@ -125,7 +128,7 @@ class Follower:
 
     @property
     def total(self) -> float:
-        """On the follower."""
+        """The time spent on the follower, excluding the network."""
         return self.wal_queue + self.write + self.fsync + 0.02
 
 
@@ -134,7 +137,7 @@ USUAL_FOLLOWERS = {"n2": Follower(), "n3": Follower(fsync=0.6, quorum=False)}
 
 @dataclass(frozen=True)
 class Put:
-    """A strong write at its leader, stage by stage, in milliseconds; `scene` makes spans of it."""
+    """The stage durations of a strong put, in milliseconds."""
 
     queue: float = 0.1
     network: float = 0.2
@@ -150,12 +153,12 @@ class Put:
     leader: str = "n1"
     by_client: bool = True
     attributes: Mapping[str, Any] = field(default_factory=dict)
-    """Of the server's span, with "__" for the dots."""
+    """Extra attributes of the server span, in which "__" stands for a dot."""
 
     def scene(
         self, trace_id: str = TRACE, at_ms: float = 0, skew_ms: Mapping[str, float] | None = None
     ) -> Scene:
-        """Its spans."""
+        """Build the spans of this put."""
         scene = Scene(trace_id, skew_ms or {}, at_ms)
         arrived = self.queue + self.network / 2
         sent = arrived + self.admission + self.wal_queue
@@ -198,7 +201,7 @@ class Put:
 
 
 def slow_put() -> Put:
-    """The one of the documentation: n3 is FAILED, and the disk of n2 is slow."""
+    """Return the documentation's example of a slow put: n3 is FAILED, and n2 has a slow disk."""
     slow = {"n2": Follower(write=2, fsync=41.6)}
     attributes = {"kvnode__nodes__failed": ["n3"], "kvnode__sampled_by": "slow"}
     return Put(
@@ -214,12 +217,12 @@ def slow_put() -> Put:
 
 
 def trace_id_of(number: int) -> str:
-    """A trace id that begins with the number."""
+    """Return a trace id that starts with `number` in hexadecimal."""
     return f"{number:08x}{'0' * 23}1"
 
 
 def usual_puts(count: int, first: int = 1, put: Put | None = None) -> list[Span]:
-    """Many puts that differ a little."""
+    """Return the spans of `count` puts, 10 ms apart, whose durations vary slightly."""
     put = put or Put()
     return [
         span
@@ -233,7 +236,7 @@ def usual_puts(count: int, first: int = 1, put: Put | None = None) -> list[Span]
 
 
 def as_line(spans: Iterable[Span]) -> str:
-    """One line of OTLP JSON, without its newline."""
+    """Encode the spans as one line of OTLP JSON, without a newline."""
     resources: dict[tuple[str, str], list[Span]] = {}
     for span in spans:
         resources.setdefault((span.service, span.instance), []).append(span)
@@ -253,7 +256,7 @@ def as_line(spans: Iterable[Span]) -> str:
 
 
 def write(path: Path, spans: Iterable[Span], lines: int = 1) -> Path:
-    """A file of traces."""
+    """Write the spans to a trace file of at most `lines` lines, and return its path."""
     spans = list(spans)
     size = max(1, -(-len(spans) // lines))
     path.write_text("".join(as_line(spans[at : at + size]) + "\n" for at in range(0, len(spans), size)))

@@ -1,4 +1,4 @@
-"""The SDK's fake cluster, with the operators' calls on top: what `kvctl` needs and the SDK does not."""
+"""Extends the SDK's fake cluster with the admin RPCs that `kvctl` uses."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from tests.support.fake_cluster import FakeCluster, FakeNode, Refusal
 
 
 class AdminNode(FakeNode):
-    """A fake node that also tells its status, the members, superseded writes, events and transactions."""
+    """A fake node that also serves the admin RPCs. Tests set the responses through its attributes."""
 
     def __init__(self, cluster: FakeCluster, name: str) -> None:
         super().__init__(cluster, name)
         self.transaction_infos: list[cluster_pb2.TransactionInfo] = []
         self.hot_keys: list[cluster_pb2.HotKey] = []
         self.refuses_to_resolve = False
-        self.silent_about: list[str] = []
-        """RPCs that fail; each is used up."""
+        self.failing_rpcs: list[str] = []
+        """Names of RPCs that fail with UNAVAILABLE. Each entry fails one call."""
         self.trace_lines: list[str] = []
         self.latency = observability_pb2.LatencyResponse(node=name, incarnation=1)
         self.metrics = "# EOF\n"
@@ -32,34 +32,29 @@ class AdminNode(FakeNode):
         self.refuses_availability = False
 
     async def Status(self, request: cluster_pb2.StatusRequest, context: Any) -> Any:
-        """This node and its part in each shard."""
         return await self._serve("Status", context, self.status)
 
     async def Members(self, request: cluster_pb2.MembersRequest, context: Any) -> Any:
-        """All members."""
         members = self.cluster.topology().members
         return await self._serve(
             "Members", context, lambda: cluster_pb2.MembersResponse(members=members, epoch=1)
         )
 
     async def Superseded(self, request: cluster_pb2.SupersededRequest, context: Any) -> Any:
-        """Superseded writes of one shard, or all."""
         return await self._serve("Superseded", context, lambda: self.superseded(request))
 
     async def Events(self, request: cluster_pb2.EventsRequest, context: Any) -> Any:
-        """One event, as if this node had seen n3 fail."""
+        """Return one event, in which n3 is declared FAILED."""
         event = cluster_pb2.NodeEvent(
             node="n3", to=message_pb2.NODE_STATE_FAILED, at_ms=1_700_000_000_000, why="silent"
         )
         return await self._serve("Events", context, lambda: cluster_pb2.EventsResponse(events=[event]))
 
     async def Stats(self, request: observability_pb2.StatsRequest, context: Any) -> Any:
-        """The metrics that the test put there."""
         answer = observability_pb2.StatsResponse(node=self.name, metrics=self.metrics)
         return await self._serve("Stats", context, lambda: answer)
 
     async def Availability(self, request: cluster_pb2.AvailabilityRequest, context: Any) -> Any:
-        """The record that the test put there."""
 
         def answer() -> cluster_pb2.AvailabilityResponse:
             if self.refuses_availability:
@@ -69,7 +64,7 @@ class AdminNode(FakeNode):
         return await self._serve("Availability", context, answer)
 
     async def TransferLeadership(self, request: cluster_pb2.TransferLeadershipRequest, context: Any) -> Any:
-        """A new leader, at once."""
+        """Make the target the leader immediately."""
 
         def transfer() -> cluster_pb2.TransferLeadershipResponse:
             if self.cluster.leaders[request.shard] == request.to:
@@ -83,11 +78,10 @@ class AdminNode(FakeNode):
         return await self._serve("TransferLeadership", context, transfer)
 
     async def Transactions(self, request: cluster_pb2.TransactionsRequest, context: Any) -> Any:
-        """What this node's replicas know, as the test put it there."""
         return await self._serve("Transactions", context, lambda: self.known_transactions(request))
 
     async def ResolveTransaction(self, request: cluster_pb2.ResolveTransactionRequest, context: Any) -> Any:
-        """The anchor's word: what it decided, else that it decides ABORT."""
+        """Return COMMITTED if any replica knows of a commit decision, and ABORTED otherwise."""
 
         def resolve() -> cluster_pb2.ResolveTransactionResponse:
             if self.refuses_to_resolve:
@@ -105,25 +99,22 @@ class AdminNode(FakeNode):
         return await self._serve("ResolveTransaction", context, resolve)
 
     async def Traces(self, request: observability_pb2.TracesRequest, context: Any) -> Any:
-        """The lines that the test put there."""
         answer = observability_pb2.TracesResponse(node=self.name, lines=self.trace_lines)
-        return await self._serve("Traces", context, lambda: self.told("Traces", answer))
+        return await self._serve("Traces", context, lambda: self.answer_or_fail("Traces", answer))
 
     async def Latency(self, request: observability_pb2.LatencyRequest, context: Any) -> Any:
-        """What the test put there."""
-        return await self._serve("Latency", context, lambda: self.told("Latency", self.latency))
+        return await self._serve("Latency", context, lambda: self.answer_or_fail("Latency", self.latency))
 
-    def told(self, kind: str, answer: Any) -> Any:
-        """The answer, unless this node is silent about it."""
-        if kind in self.silent_about:
-            self.silent_about.remove(kind)
+    def answer_or_fail(self, kind: str, answer: Any) -> Any:
+        """Return `answer`, or raise UNAVAILABLE if the RPC `kind` is in `failing_rpcs`."""
+        if kind in self.failing_rpcs:
+            self.failing_rpcs.remove(kind)
             raise Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")
         return answer
 
     def known_transactions(
         self, request: cluster_pb2.TransactionsRequest
     ) -> cluster_pb2.TransactionsResponse:
-        """Without the network."""
         ended = (pb.TRANSACTION_STATE_COMMITTED, pb.TRANSACTION_STATE_ABORTED)
         return cluster_pb2.TransactionsResponse(
             transactions=[
@@ -137,7 +128,6 @@ class AdminNode(FakeNode):
         )
 
     def status(self) -> cluster_pb2.StatusResponse:
-        """Without the network."""
         node = cluster_pb2.Member(name=self.name, address=self.address, state=message_pb2.NODE_STATE_ACTIVE)
         answer = cluster_pb2.StatusResponse(
             node=node, version="1.2.3", uptime_ms=61_000, memory_bytes=50 << 20, transport="grpcio"
@@ -155,7 +145,6 @@ class AdminNode(FakeNode):
         return answer
 
     def superseded(self, request: cluster_pb2.SupersededRequest) -> cluster_pb2.SupersededResponse:
-        """Without the network."""
         answer = cluster_pb2.SupersededResponse()
         for write in self.cluster.eventual.values():
             if write.state == kv_pb2.OPERATION_STATE_SUPERSEDED and write.shard == request.shard:
@@ -173,21 +162,23 @@ class AdminNode(FakeNode):
 
 
 class AdminCluster(FakeCluster):
-    """A fake cluster of admin nodes."""
+    """A fake cluster whose nodes are `AdminNode`s."""
 
     def __init__(self, nodes: int = 3, shards: int = 4) -> None:
         super().__init__(nodes, shards)
         self.nodes = {name: AdminNode(self, name) for name in self.nodes}
 
     def refuse_next(self, refusal: Refusal) -> None:
-        """The next operation on a key fails so, at whatever node."""
+        """Make each node reject its next key operation with `refusal`."""
         for node in self.nodes.values():
             node.refusals.append((lambda kind, key: True, refusal))
 
 
 @contextmanager
 def serving(cluster: FakeCluster) -> Iterator[Any]:
-    """A cluster on a loop in another thread; yields a function that runs a coroutine there."""
+    """Run `cluster` on an event loop in another thread, and yield a function that runs a coroutine on that
+    loop.
+    """
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

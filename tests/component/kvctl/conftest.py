@@ -14,7 +14,7 @@ __all__ = ["run"]
 
 @pytest.fixture
 def cluster(run: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminCluster]:
-    """A fake cluster, which KVCTL_ENDPOINTS names."""
+    """Start a fake cluster and point KVCTL_ENDPOINTS at it."""
     fake = AdminCluster()
     with serving(fake):
         monkeypatch.setenv("KVCTL_ENDPOINTS", fake.endpoints)

@@ -1,4 +1,4 @@
-"""A fake cluster whose nodes serve faults, or do not."""
+"""A fake cluster whose nodes can serve the fault injection service."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.fake_cluster import Refusal
 
 
 class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
-    """A node that keeps what is injected, and lets no time pass."""
+    """A fake node that records injected faults. The faults have no effect and never expire."""
 
     def __init__(self, cluster: FaultyCluster, name: str) -> None:
         super().__init__(cluster, name)
@@ -22,13 +22,13 @@ class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
         self.refuses = ""
 
     def register(self, server: grpc.aio.Server) -> None:
-        """As before, with the fault service where it is enabled."""
+        """Register the node's services, including the fault service if it is enabled."""
         super().register(server)
         if self.serves_faults:
             fault_pb2_grpc.add_FaultServicer_to_server(self, server)
 
     async def InjectFault(self, request: fault_pb2.InjectFaultRequest, context: Any) -> Any:
-        """Gives it an id."""
+        """Assign an id to the fault and record it."""
 
         def inject() -> fault_pb2.InjectFaultResponse:
             if self.refuses:
@@ -42,13 +42,12 @@ class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
         return await self._serve("InjectFault", context, inject)
 
     async def ListFaults(self, request: fault_pb2.ListFaultsRequest, context: Any) -> Any:
-        """All of them."""
         return await self._serve(
             "ListFaults", context, lambda: fault_pb2.ListFaultsResponse(faults=self.injected.values())
         )
 
     async def Heal(self, request: fault_pb2.HealRequest, context: Any) -> Any:
-        """One, or all."""
+        """Remove the fault with the requested id, or all faults if the id is empty."""
 
         def heal() -> fault_pb2.HealResponse:
             names = [name for name in self.injected if request.id in ("", name)]
@@ -58,11 +57,11 @@ class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
 
 
 class FaultyCluster(AdminCluster):
-    """Three nodes that serve faults, except those named."""
+    """A three-node fake cluster. All nodes serve the fault service, except those in `without`."""
 
     nodes: dict[str, FaultyNode]  # type: ignore[assignment]
     stop: Callable[[str], object]
-    """Stops a node's server; set by whoever starts the cluster."""
+    """A function that stops a node's server. The code that starts the cluster sets it."""
 
     def __init__(self, without: tuple[str, ...] = ()) -> None:
         super().__init__()
@@ -72,5 +71,5 @@ class FaultyCluster(AdminCluster):
 
     @property
     def injected(self) -> dict[str, list[fault_pb2.InjectedFault]]:
-        """What lasts, by node."""
+        """The active faults, by node name."""
         return {name: list(node.injected.values()) for name, node in self.nodes.items() if node.injected}

@@ -1,4 +1,7 @@
-"""`kvctl locate | status | liveness | topology | transfer-leader | superseded | events`, against a fake cluster over real gRPC."""
+"""Tests the cluster inspection commands against a fake cluster over real gRPC.
+
+The commands are `locate`, `status`, `liveness`, `topology`, `transfer-leader`, `superseded` and `events`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from tests.support.kvctl_runner import Run
 
 
 def test_locate_names_the_shard_its_leader_and_replicas(run: Run, cluster: AdminCluster) -> None:
-    """What locate prints is where the key lives; a shard without a leader says none."""
+    """For a shard without a leader, the command prints "none"."""
     answer = run("locate", "k", "-o", "json").json
     assert answer["shard"] == cluster.shard_of("k")
     assert answer["leader"] == cluster.leader_of("k").address
@@ -26,8 +29,7 @@ def test_locate_names_the_shard_its_leader_and_replicas(run: Run, cluster: Admin
     assert "none" in run("locate", "k").out.split()
 
 
-def test_status_shows_every_node_also_those_that_do_not_answer(run: Run, cluster: AdminCluster) -> None:
-    """A dead node is a row that says so, not an error."""
+def test_status_shows_every_node(run: Run, cluster: AdminCluster) -> None:
     rows = [line.split() for line in run("status").out.splitlines()]
     assert rows[0][:3] == ["NODE", "ADDRESS", "STATE"]
     assert [row[0] for row in rows[1:]] == ["n1", "n2", "n3"]
@@ -38,19 +40,18 @@ def test_status_shows_every_node_also_those_that_do_not_answer(run: Run, cluster
     assert plain["shards"][0]["role"] in ("leader", "follower")
 
 
-def test_status_with_a_dead_node_still_answers(
+def test_status_succeeds_if_first_endpoint_is_dead(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first endpoint being dead is not an obstacle either."""
-    monkeypatch.setattr(cluster.nodes["n1"], "port", 9)  # Nobody listens there.
+    monkeypatch.setattr(cluster.nodes["n1"], "port", 9)  # No process listens on this port.
     nodes = run("status", "-o", "json", "-e", cluster.endpoints).json["nodes"]
     assert [node["answers"] for node in nodes] == [False, True, True]
 
 
-def test_nodes_behind_forwarded_ports_are_asked_at_the_given_endpoints(
+def test_nodes_behind_forwarded_ports_are_queried_at_given_endpoints(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What they advertise leads nowhere: who is behind an endpoint says so itself. One that was not given stays silent."""
+    """The advertised addresses are unreachable, so only the nodes at the given endpoints respond."""
     given = ",".join(cluster.endpoints.split(",")[:2])
     for number, node in enumerate(cluster.nodes.values(), start=1):
         monkeypatch.setattr(node, "port", number)
@@ -58,14 +59,13 @@ def test_nodes_behind_forwarded_ports_are_asked_at_the_given_endpoints(
     assert [node["answers"] for node in nodes] == [True, True, False]
 
 
-def test_status_of_shards_lists_each_replica(run: Run, cluster: AdminCluster) -> None:
-    """--shards adds a row for each shard and node."""
+def test_status_shards_lists_each_replica(run: Run, cluster: AdminCluster) -> None:
     out = run("status", "--shards").out
     assert len([line for line in out.splitlines() if line.split()[1:2] in (["n1"], ["n2"], ["n3"])]) == 12
 
 
 def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
-    """Whatever the figures are, also where nothing is cut because no terminal is there."""
+    """The table fits even with the widest values and without truncation."""
     shards = [cluster_pb2.ShardStatus(shard=shard, role=kv_pb2.ROLE_LEADER) for shard in range(128)]
     node = cluster_pb2.Member(state=message_pb2.NODE_STATE_RECOVERING)
     size = 1023 << 20
@@ -89,8 +89,7 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
     assert "TRANSPORT" in layout(table, 80, everything=True).lines[0]
 
 
-def test_long_names_do_not_break_the_status() -> None:
-    """A name of a cloud's kind is cut where the terminal is narrow, and its end still tells the nodes apart."""
+def test_status_truncates_long_node_names_only_on_terminal() -> None:
     name = "kv-production-eu-central-1a-{}.storage.example.com"
     nodes = {
         (name.format(i), f"{name.format(i)}:7401"): cluster_pb2.StatusResponse(uptime_ms=1) for i in (1, 2)
@@ -100,10 +99,10 @@ def test_long_names_do_not_break_the_status() -> None:
     assert len(layout(nodes_table(nodes)).lines[1]) > 100
 
 
-def test_status_is_refreshed_and_survives_a_silent_cluster(
+def test_status_watch_continues_while_cluster_is_unreachable(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """--watch for programs: a value a line, also while nobody answers, until Ctrl-C."""
+    """With `-o json`, each refresh prints one line until Ctrl-C."""
 
     def sleep(seconds: float) -> None:
         naps.append(seconds)
@@ -121,29 +120,26 @@ def test_status_is_refreshed_and_survives_a_silent_cluster(
     assert "cannot reach a node" in answers[1]["error"]
 
 
-def test_members_and_topology_show_the_cluster(run: Run, cluster: AdminCluster) -> None:
-    """Members by name with their states; shards with their leaders."""
+def test_liveness_and_topology_show_members_and_leaders(run: Run, cluster: AdminCluster) -> None:
     assert [line.split()[0] for line in run("liveness").out.splitlines()[2:]] == ["n1", "n2", "n3"]
     assert run("liveness", "-o", "json").json["members"][2]["state"] == "ACTIVE"
     assert [shard["leader"] for shard in run("topology", "-o", "json").json["shards"]] == cluster.leaders
     assert "Cluster fake" in run("topology").out
 
 
-def test_transfer_moves_a_leadership(run: Run, cluster: AdminCluster) -> None:
-    """The answer names the new leader and its term."""
+def test_transfer_leader_prints_new_leader_and_term(run: Run, cluster: AdminCluster) -> None:
     assert run("transfer-leader", "2", "n1").out == "n1 leads shard 2 in term 2\n"
     assert cluster.leaders[2] == "n1"
 
 
-def test_transfer_to_the_present_leader_is_done_already(run: Run, cluster: AdminCluster) -> None:
-    """What was asked for is so."""
+def test_transfer_to_current_leader_is_a_no_op(run: Run, cluster: AdminCluster) -> None:
     leader = cluster.leaders[2]
     assert leader is not None
     assert run("transfer-leader", "2", leader).out == f"{leader} already leads shard 2 in term 1\n"
 
 
-def test_superseded_lists_what_lost_and_counts_each_once(run: Run, cluster: AdminCluster) -> None:
-    """A shard's superseded writes are asked for at its leader, so that replicas do not count twice."""
+def test_superseded_lists_each_write_once(run: Run, cluster: AdminCluster) -> None:
+    """Only each shard's leader is queried, so replicas do not cause duplicates."""
     cluster.holds_eventual = True
     for key in ("k1", "k2", "k3"):
         run("put", key, "old", "-c", "eventual")
@@ -159,8 +155,8 @@ def test_superseded_lists_what_lost_and_counts_each_once(run: Run, cluster: Admi
     assert len(run("superseded", "--limit", "1", "-o", "json").json["writes"]) == 1
 
 
-def test_filters_by_a_node_or_shard_that_does_not_exist_are_refused(run: Run, cluster: AdminCluster) -> None:
-    """An empty table would say that nothing ever happened there."""
+def test_filter_by_unknown_node_or_shard_is_rejected(run: Run, cluster: AdminCluster) -> None:
+    """An empty table would suggest that the node or shard exists and has no entries."""
     result = run("events", "--node", "n9")
     assert (result.code, result.err) == (2, "error: there is no node n9\nhint: the nodes are n1, n2, n3\n")
     result = run("superseded", "--shard", "99")
@@ -170,18 +166,16 @@ def test_filters_by_a_node_or_shard_that_does_not_exist_are_refused(run: Run, cl
     ) == (2, True)
 
 
-def test_events_without_a_nodes_own_record_say_so(
+def test_events_warns_of_unreachable_node(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What only it saw is missing."""
-    monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # Nobody listens there.
+    monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # No process listens on this port.
     result = run("events", "-e", cluster.endpoints)
     assert result.err.startswith("the events recorded by n2 are missing: ")
     assert "silent" in result.out
 
 
-def test_events_say_who_saw_what(run: Run, cluster: AdminCluster) -> None:
-    """Every node's record, with the observer."""
+def test_events_name_their_observer(run: Run, cluster: AdminCluster) -> None:
     events = run("events", "-o", "json").json["events"]
     assert [event["observer"] for event in events] == ["n1", "n2", "n3"]
     assert (events[0]["node"], events[0]["to"], events[0]["time"]) == (
@@ -192,7 +186,7 @@ def test_events_say_who_saw_what(run: Run, cluster: AdminCluster) -> None:
     assert "silent" in run("events").out
 
 
-def test_command_where_nobody_listens_exits_with_4(run: Run) -> None:
+def test_unreachable_endpoints_exit_with_4(run: Run) -> None:
     """The error lists every endpoint that was tried."""
     result = run("topology", "-e", "127.0.0.1:9,127.0.0.1:11", "-o", "json")
     assert result.code == 4
@@ -200,7 +194,7 @@ def test_command_where_nobody_listens_exits_with_4(run: Run) -> None:
     assert result.error["reason"] == "UNAVAILABLE"
 
 
-def test_options_before_the_command_count_too(run: Run, cluster: AdminCluster) -> None:
-    """Common options may stand on either side; the later one wins."""
+def test_common_options_work_before_the_command(run: Run, cluster: AdminCluster) -> None:
+    """If an option is given both before and after the command, the later value wins."""
     assert run("-o", "json", "topology").json["cluster_id"] == "fake"
     assert "Cluster fake" in run("-o", "json", "topology", "-o", "table").out

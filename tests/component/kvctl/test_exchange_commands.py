@@ -1,4 +1,4 @@
-"""`kvctl export | import`, against a fake cluster over real gRPC."""
+"""Tests `kvctl export` and `kvctl import` against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.fake_cluster import NO_LEADER, Fault, Refusal
 from tests.support.kvctl_runner import Run
 
 
-def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
-    """Text as text, bytes as base64; with a prefix only its keys. To standard output nothing else goes there."""
+def test_export_writes_one_line_per_key_in_order(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """Binary data is written as base64. An export to stdout prints nothing but the lines."""
     for key, value in (("62", "ff"), ("6131", "c3a4"), ("6132", "0a")):
         run("put", key, value, "--hex")
     lines = [
@@ -34,10 +34,8 @@ def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminClust
     assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "skipped": 0, "file": str(file)}
 
 
-def test_export_that_fails_leaves_the_file_that_was_there(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    """No half of a new one, and no draft beside it."""
+def test_failed_export_keeps_existing_file(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """No temporary file is left behind."""
     file = tmp_path / "all.jsonl"
     file.write_text("yesterday's\n")
     for node in cluster.nodes.values():
@@ -48,7 +46,7 @@ def test_export_that_fails_leaves_the_file_that_was_there(
 
 
 class MalformedBackupStub:
-    """Stands for a node whose only chunk has two keys, but a lease for just one of them."""
+    """A stub for a node whose only chunk has two keys but just one lease."""
 
     def __init__(self, channel: object) -> None:
         ones = [1, 1]
@@ -73,7 +71,7 @@ class MalformedBackupStub:
 def test_malformed_chunk_fails_the_command_and_leaves_no_file(
     run: Run, cluster: AdminCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
-    """Otherwise the export would silently lack a key, and the backup would be reported as saved but could not be restored."""
+    """Otherwise an export would silently lack a key, and a backup would succeed but not be restorable."""
     monkeypatch.setattr(backup_pb2_grpc, "BackupStub", MalformedBackupStub)
     result = run(*command, str(tmp_path / "file"))
     assert result.code == 7
@@ -81,10 +79,7 @@ def test_malformed_chunk_fails_the_command_and_leaves_no_file(
     assert not (tmp_path / "file").exists()
 
 
-def test_export_to_a_pipe_or_a_link_leaves_it_what_it_is(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    """A device is not renamed away, and a link leads where it led."""
+def test_export_does_not_replace_fifo_or_symlink(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
     run("put", "k", "v")
     pipe = tmp_path / "pipe"
     link = tmp_path / "link"
@@ -98,8 +93,8 @@ def test_export_to_a_pipe_or_a_link_leaves_it_what_it_is(
     assert (link.is_symlink(), (tmp_path / "file").read_bytes()) == (True, b'{"key": "k", "value": "v"}\n')
 
 
-def test_export_of_a_prefix_that_looks_like_a_file_says_so(run: Run, cluster: AdminCluster) -> None:
-    """The prefix comes first; who forgot it gets no empty export without a word."""
+def test_export_warns_of_prefix_that_looks_like_a_file(run: Run, cluster: AdminCluster) -> None:
+    """The prefix is the first argument, so a user who omits it would get an empty export."""
     run("put", "k", "v")
     result = run("export", "all.jsonl")
     assert result.out == ""
@@ -110,10 +105,9 @@ def test_export_of_a_prefix_that_looks_like_a_file_says_so(run: Run, cluster: Ad
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
-def test_import_writes_what_export_wrote(
+def test_import_writes_all_lines_from_start_line(
     run: Run, cluster: AdminCluster, tmp_path: Path, is_resumed: bool
 ) -> None:
-    """Also from a later line on."""
     file = tmp_path / "all.jsonl"
     file.write_text(
         '{"key": "a", "value": "1"}\n\n{"key": "b", "value_base64": "/w=="}\n{"key": "c", "json": {"d": 1}}\n'
@@ -124,10 +118,8 @@ def test_import_writes_what_export_wrote(
     assert run("get", "c").out == '{"d":1}\n'
 
 
-def test_import_from_a_line_behind_the_end_is_an_error(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    """It is another file. Right behind the last line there is only nothing left to do."""
+def test_import_from_line_past_end_is_an_error(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """Such a line number suggests the wrong file. Starting right after the last line is a no-op."""
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "a", "value": "1"}\n{"key": "b", "value": "2"}')
     assert run("import", str(file), "--from-line", "3").code == 0
@@ -137,10 +129,10 @@ def test_import_from_a_line_behind_the_end_is_an_error(
     assert run("range", "--count").out == "0\n"
 
 
-def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(
+def test_import_stops_at_invalid_line_and_prints_resume_hint(
     run: Run, cluster: AdminCluster, tmp_path: Path
 ) -> None:
-    """What came before is written, nothing behind it is, and the numbers are those of the file."""
+    """Only the preceding lines are written. Blank lines count in the line numbers."""
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "a", "value": "1"}\n\n{"key": "b", "value": 2}\n{"key": "c", "value": "3"}\n')
     result = run("import", str(file))
@@ -150,10 +142,8 @@ def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(
     assert run("range", "--keys-only").out.split() == ["a"]
 
 
-def test_import_that_the_cluster_refuses_names_the_line_and_the_key(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    """With the exit code of the reason; programs get the line as a field."""
+def test_rejected_import_names_line_and_key(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """The exit code matches the reason, and the JSON error has the line number as a field."""
     file = tmp_path / "all.jsonl"
     file.write_text("\n" + "".join(f'{{"key": "k{number}", "value": ""}}\n' for number in range(5)))
     full = Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE")
@@ -171,10 +161,10 @@ def test_import_that_the_cluster_refuses_names_the_line_and_the_key(
     assert (result.code, result.error["metadata"]["from_line"]) == (2, "1")
 
 
-def test_import_that_is_interrupted_says_where_to_go_on(
+def test_interrupted_import_prints_resume_hint(
     run: Run, cluster: AdminCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Behind the last line that is written for sure, also while a line is being read."""
+    """The hint points after the last line that is known to be written."""
     file = tmp_path / "all.jsonl"
     file.write_text("".join(f'{{"key": "k{number}", "value": ""}}\n' for number in range(7)))
 

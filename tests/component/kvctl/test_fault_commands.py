@@ -1,4 +1,4 @@
-"""`kvctl fault`, against a fake cluster over real gRPC: who is asked for what, and what is shown."""
+"""Tests `kvctl fault` against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BOTH = fault_pb2.LINK_DIRECTION_BOTH
 
 @contextmanager
 def started(monkeypatch: pytest.MonkeyPatch, without: tuple[str, ...] = ()) -> Iterator[FaultyCluster]:
-    """A cluster that KVCTL_ENDPOINTS names."""
+    """Start a fake cluster and point KVCTL_ENDPOINTS at it."""
     fake = FaultyCluster(without)
     with serving(fake) as do:
         monkeypatch.setenv("KVCTL_ENDPOINTS", fake.endpoints)
@@ -32,21 +32,21 @@ def started(monkeypatch: pytest.MonkeyPatch, without: tuple[str, ...] = ()) -> I
 
 @pytest.fixture
 def cluster(run: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyCluster]:
-    """Three nodes that serve faults."""
+    """Start three nodes with fault injection enabled."""
     with started(monkeypatch) as fake:
         yield fake
 
 
 def links(cluster: FaultyCluster) -> dict[str, list[tuple[str, int, float]]]:
-    """The link faults: peer, direction, loss."""
+    """Return the (peer, direction, loss) of each link fault, by node name."""
     return {
         name: [(fault.link.peer, fault.link.direction, fault.link.loss) for fault in faults]
         for name, faults in cluster.injected.items()
     }
 
 
-def test_link_both_ways_hurts_at_each_end_what_it_sends(run: Run, cluster: FaultyCluster) -> None:
-    """So that a forwarded request is hurt too, and none is hurt twice."""
+def test_two_way_link_fault_is_injected_outbound_at_both_ends(run: Run, cluster: FaultyCluster) -> None:
+    """This also affects forwarded requests, and affects no request twice."""
     result = run(
         "fault", "link", "n1", "n2", "--loss", "0.25", "--delay", "50", "--jitter", "10", "--for", "30"
     )
@@ -60,15 +60,15 @@ def test_link_both_ways_hurts_at_each_end_what_it_sends(run: Run, cluster: Fault
     assert "30.0 s" in result.out
 
 
-def test_link_one_way_is_the_named_nodes_affair(run: Run, cluster: FaultyCluster) -> None:
-    """--direction, seen from the first node; without a peer it is every peer."""
+def test_one_way_link_fault_is_injected_only_at_first_node(run: Run, cluster: FaultyCluster) -> None:
+    """`--direction` is relative to the first node. Without a peer, the fault applies to all peers."""
     assert run("fault", "link", "n1", "n2", "--drop-all", "--direction", "in").code == 0
     assert run("fault", "link", "n3", "--drop-all", "--direction", "out").code == 0
     assert links(cluster) == {"n1": [("n2", IN, 1.0)], "n3": [("", OUT, 1.0)]}
 
 
-def test_link_to_a_node_that_does_not_answer_is_hurt_at_one_end(run: Run, cluster: FaultyCluster) -> None:
-    """Both ways there, and the table says who was not reached."""
+def test_link_fault_with_unreachable_peer_is_injected_at_one_end(run: Run, cluster: FaultyCluster) -> None:
+    """The reachable node gets a fault in both directions, and the output names the skipped node."""
     cluster.stop("n2")
     result = run("fault", "link", "n1", "n2", "--drop-all", "-o", "json")
     assert result.code == 0
@@ -77,8 +77,8 @@ def test_link_to_a_node_that_does_not_answer_is_hurt_at_one_end(run: Run, cluste
     assert result.json["skipped"] == {"n2": "unreachable"}
 
 
-def test_partition_cuts_every_link_between_the_sides_at_both_ends(run: Run, cluster: FaultyCluster) -> None:
-    """And none within a side; the other side is everybody else where it is not given."""
+def test_partition_drops_every_link_between_sides_at_both_ends(run: Run, cluster: FaultyCluster) -> None:
+    """Links within a side are unaffected. The second side defaults to all other nodes."""
     assert run("fault", "partition", "n1,n2", "n3", "--for", "5").code == 0
     expected = {
         "n1": [("n3", OUT, 1.0)],
@@ -113,17 +113,15 @@ def test_partition_cuts_every_link_between_the_sides_at_both_ends(run: Run, clus
         ("heal", "--id", "3"),
     ],
 )
-def test_command_that_makes_no_sense_is_refused_before_anything_breaks(
+def test_invalid_fault_command_injects_nothing(
     run: Run, cluster: FaultyCluster, arguments: tuple[str, ...]
 ) -> None:
-    """Exit code 2, and nothing is injected anywhere."""
     result = run("fault", *arguments, "-o", "json")
     assert (result.code, result.error["reason"]) == (2, "USAGE")
     assert cluster.injected == {}
 
 
-def test_disk_and_clock_faults_are_one_nodes(run: Run, cluster: FaultyCluster) -> None:
-    """What was asked for, and nothing else."""
+def test_disk_and_clock_faults_are_injected_at_named_node(run: Run, cluster: FaultyCluster) -> None:
     assert run("fault", "disk", "n2", "--delay", "200").code == 0
     assert run("fault", "disk", "n2", "--full", "--fail").code == 0
     plain = run("fault", "clock", "n3", "--offset", "-5000", "--rate", "1.01", "-o", "json").json["faults"][0]
@@ -139,16 +137,15 @@ def test_disk_and_clock_faults_are_one_nodes(run: Run, cluster: FaultyCluster) -
     assert plain["duration_ms"] == 60_000
 
 
-def test_refusal_of_a_node_is_shown_with_its_words(run: Run, cluster: FaultyCluster) -> None:
-    """What the server's bounds say is what the user reads."""
+def test_node_rejection_is_shown_verbatim(run: Run, cluster: FaultyCluster) -> None:
     cluster.nodes["n1"].refuses = "fault.clock.offset_ms: too far"
     result = run("fault", "clock", "n1", "--offset", "999999")
     assert result.code == 2
     assert "fault.clock.offset_ms: too far" in result.err
 
 
-def test_list_shows_all_nodes_and_heal_ends_what_is_named(run: Run, cluster: FaultyCluster) -> None:
-    """All, those of a node, or one; of a node that does not answer nothing is claimed."""
+def test_list_shows_all_faults_and_heal_removes_selected_ones(run: Run, cluster: FaultyCluster) -> None:
+    """`heal` takes all faults, those of one node, or one id. It makes no claim about unreachable nodes."""
     run("fault", "disk", "n1", "--full")
     run("fault", "disk", "n1", "--delay", "5")
     run("fault", "clock", "n2", "--offset", "7")
@@ -167,10 +164,7 @@ def test_list_shows_all_nodes_and_heal_ends_what_is_named(run: Run, cluster: Fau
     assert run("fault", "heal").out == "there was nothing to heal on the reachable nodes\n"
 
 
-def test_cluster_without_fault_injection_says_how_to_enable_it(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Exit code 6, the setting's name, and the playground's command."""
+def test_disabled_fault_injection_prints_how_to_enable_it(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     with started(monkeypatch, without=("n1", "n2", "n3")):
         for arguments in (("list",), ("heal",), ("partition", "n1"), ("disk", "n1", "--full")):
             result = run("fault", *arguments)
@@ -179,10 +173,10 @@ def test_cluster_without_fault_injection_says_how_to_enable_it(
         assert run("fault", "list", "-o", "json").error["reason"] == DISABLED
 
 
-def test_node_without_fault_injection_stops_a_partition_before_it_begins(
+def test_partition_injects_nothing_if_one_node_has_faults_disabled(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Half a partition would be a surprise; list still shows what the others have."""
+    """A partial partition would be surprising. `list` still shows the faults of the other nodes."""
     with started(monkeypatch, without=("n3",)) as cluster:
         result = run("fault", "partition", "n1", "-o", "json")
         assert result.error["reason"] == DISABLED
@@ -194,8 +188,8 @@ def test_node_without_fault_injection_stops_a_partition_before_it_begins(
         assert "fault injection is disabled" in run("fault", "list").out
 
 
-def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: FaultyCluster) -> None:
-    """Exit code 4; list and heal go on without it."""
+def test_fault_for_unreachable_node_exits_with_4(run: Run, cluster: FaultyCluster) -> None:
+    """`list` and a cluster-wide `heal` skip the node and succeed."""
     cluster.stop("n3")
     for arguments in (
         ("disk", "n3", "--full"),
@@ -223,13 +217,12 @@ def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: F
         (fault_pb2.InjectedFault(), "unknown kind of fault"),
     ],
 )
-def test_fault_in_words_says_what_is_wrong(fault: fault_pb2.InjectedFault, words: str) -> None:
-    """One line a fault."""
+def test_fault_text_describes_fault(fault: fault_pb2.InjectedFault, words: str) -> None:
     assert fault_text(fault) == words
 
 
 def test_fault_client_injects_lists_and_heals_by_address(cluster: FaultyCluster) -> None:
-    """What a test's nemesis calls, without the command line; the caller's message is not changed."""
+    """The nemesis uses this API directly. `inject` must not modify the caller's message."""
     address = cluster.nodes["n2"].address
     wanted = cut("n3")
     with FaultClient() as client:
@@ -241,8 +234,7 @@ def test_fault_client_injects_lists_and_heals_by_address(cluster: FaultyCluster)
         assert client.heal(address) == []
 
 
-def test_fault_client_tells_failures_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not enabled, not there, refused: each with its reason."""
+def test_fault_client_distinguishes_failure_reasons(monkeypatch: pytest.MonkeyPatch) -> None:
     with started(monkeypatch, without=("n2",)) as cluster, FaultClient(2.0) as client:
         cluster.nodes["n1"].refuses = "fault.link.peer: unknown"
         cluster.stop("n3")

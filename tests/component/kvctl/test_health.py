@@ -1,4 +1,4 @@
-"""`kvctl health`: the judgement, and what a script gets."""
+"""Tests how `kvctl health` evaluates a cluster, and its output and exit codes."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ NAMES = ("n1", "n2", "n3")
 Answers = dict[str, cluster_pb2.StatusResponse | CliError]
 
 
-def shape(replicas: int = 3) -> cluster_pb2.TopologyResponse:
-    """Three nodes, two shards on so many of them."""
+def topology(replicas: int = 3) -> cluster_pb2.TopologyResponse:
+    """Return a topology of three nodes and two shards, each with `replicas` replicas."""
     answer = cluster_pb2.TopologyResponse()
     for name in NAMES:
         answer.members.add(name=name, address=f"{name}:7401")
@@ -30,7 +30,7 @@ def shape(replicas: int = 3) -> cluster_pb2.TopologyResponse:
 
 
 def statuses(state: str = "ACTIVE", lag: int = 0) -> Answers:
-    """n1 leads shard 0, n2 leads shard 1; n3 has `state` and is `lag` entries behind n1."""
+    """Return statuses in which n1 and n2 lead shards 0 and 1, and n3 has `state` and lags n1 by `lag`."""
     answers: Answers = {}
     for name in NAMES:
         answer = cluster_pb2.StatusResponse()
@@ -46,9 +46,9 @@ def statuses(state: str = "ACTIVE", lag: int = 0) -> Answers:
     return answers
 
 
-def test_health_of_nodes_that_are_all_active_and_caught_up_has_no_problems() -> None:
-    """A few entries on their way are no lag."""
-    found = judge(shape(), statuses(lag=LAG_ENTRIES_MAX))
+def test_active_and_caught_up_nodes_are_healthy() -> None:
+    """A lag of up to LAG_ENTRIES_MAX entries is normal."""
+    found = judge(topology(), statuses(lag=LAG_ENTRIES_MAX))
     assert found.problems == []
     assert found.nodes[2] == {
         "name": "n3",
@@ -61,96 +61,94 @@ def test_health_of_nodes_that_are_all_active_and_caught_up_has_no_problems() -> 
 
 
 @pytest.mark.parametrize("state", ["RECOVERING", "INACTIVE"])
-def test_health_with_a_node_that_is_not_active_names_it(state: str) -> None:
-    """It replays, catches up, or stops: stopping another one now would stop its shards."""
-    assert judge(shape(), statuses(state)).problems == [f"n3 is {state}, not ACTIVE"]
+def test_health_names_inactive_node(state: str) -> None:
+    """Stopping another node now would make the shards unavailable."""
+    assert judge(topology(), statuses(state)).problems == [f"n3 is {state}, not ACTIVE"]
 
 
-def test_health_with_a_replica_behind_names_node_and_shard() -> None:
-    """By the word of the leader."""
-    found = judge(shape(), statuses(lag=LAG_ENTRIES_MAX + 1))
+def test_health_names_lagging_replica_and_shard() -> None:
+    found = judge(topology(), statuses(lag=LAG_ENTRIES_MAX + 1))
     assert found.problems == ["n3 is 1,001 entries behind the leader of shard 0"]
 
 
-def test_health_with_a_lost_node_is_not_saved_by_its_successors_answer() -> None:
-    """That one has the lost node's address, and not its data yet: no other node may be stopped."""
+def test_lost_node_is_unhealthy_although_its_replacement_responds() -> None:
+    """The replacement has the lost node's address but not yet its data, so no other node may be stopped."""
     answers = statuses()
     successor = answers["n3"]
     assert isinstance(successor, cluster_pb2.StatusResponse)
     successor.node.name = "n3~2"
-    assert judge(shape(), answers).problems == [
+    assert judge(topology(), answers).problems == [
         "n3: the node is lost, and n3~2 is replacing it; see kvctl node list"
     ]
 
 
-def test_health_with_a_silent_leader_names_node_and_shard() -> None:
-    """Nobody else says that it leads shard 1."""
+def test_health_names_unreachable_leader_and_its_shard() -> None:
     answers = statuses()
     answers["n2"] = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "connection refused")
-    assert judge(shape(), answers).problems == [
+    assert judge(topology(), answers).problems == [
         "n2: connection refused",
         "shard 1 has no leader",
     ]
 
 
-def test_health_believes_the_leader_of_the_later_term() -> None:
-    """One that was cut off still thinks that it leads, and that nobody lags."""
+def test_health_trusts_leader_of_later_term() -> None:
+    """A partitioned former leader still claims to lead and reports no lag."""
     answers = statuses(lag=LAG_ENTRIES_MAX + 1)
-    forgotten = answers["n3"]
-    assert isinstance(forgotten, cluster_pb2.StatusResponse)
-    forgotten.shards[0].role = kv_pb2.ROLE_LEADER
-    forgotten.shards[0].term = 2
-    forgotten.shards[0].leader = "n3"
-    forgotten.shards[0].lag["n3"] = 0
-    assert judge(shape(), answers).problems == [
+    stale_leader = answers["n3"]
+    assert isinstance(stale_leader, cluster_pb2.StatusResponse)
+    stale_leader.shards[0].role = kv_pb2.ROLE_LEADER
+    stale_leader.shards[0].term = 2
+    stale_leader.shards[0].leader = "n3"
+    stale_leader.shards[0].lag["n3"] = 0
+    assert judge(topology(), answers).problems == [
         "n3 does not follow the leader of shard 0",
         "n3 is 1,001 entries behind the leader of shard 0",
     ]
 
 
-def test_health_with_a_node_that_is_cut_off_names_it_although_nobody_is_behind() -> None:
-    """Where nothing is written it stays ACTIVE, and lacks nothing; but whoever stops another one now stops all shards."""
+def test_health_names_partitioned_node_without_lag() -> None:
+    """An idle partitioned node stays ACTIVE and does not lag, but stopping another node would cause an
+    outage.
+    """
     answers = statuses()
     cut_off = answers["n3"]
     assert isinstance(cut_off, cluster_pb2.StatusResponse)
     cut_off.shards[1].leader = ""
-    assert judge(shape(), answers).problems == ["n3 does not follow the leader of shard 1"]
+    assert judge(topology(), answers).problems == ["n3 does not follow the leader of shard 1"]
     cut_off.shards[0].leader = ""
-    assert judge(shape(), answers).problems == ["n3 does not follow the leader of shards 0, 1"]
+    assert judge(topology(), answers).problems == ["n3 does not follow the leader of shards 0, 1"]
 
 
 @pytest.mark.parametrize(("replicas", "can_spare"), [(3, True), (2, False), (1, False)])
-def test_health_with_few_replicas_does_not_say_that_a_node_may_be_stopped(
-    replicas: int, can_spare: bool
-) -> None:
-    """Of two replicas both are needed, on however many nodes."""
-    found = judge(shape(replicas), statuses())
+def test_health_allows_stopping_a_node_only_with_three_replicas(replicas: int, can_spare: bool) -> None:
+    """With two replicas the quorum needs both, regardless of the number of nodes."""
+    found = judge(topology(replicas), statuses())
     assert found.problems == []
     assert ("may be stopped without an outage" in str(parts_of(found)[-1])) == can_spare
 
 
-def test_health_with_a_full_disk_says_so() -> None:
-    """It serves reads, but a majority without it might not take writes."""
+def test_health_reports_full_disk() -> None:
+    """The node still serves reads, but it cannot be part of a write quorum."""
     answers = statuses(state="RECOVERING")
     full = answers["n3"]
     assert isinstance(full, cluster_pb2.StatusResponse)
     full.out_of_space = True
-    assert judge(shape(), answers).problems == ["n3 is out of disk space and rejects writes"]
+    assert judge(topology(), answers).problems == ["n3 is out of disk space and rejects writes"]
 
 
 def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> None:
-    """A full node that is behind needs space or a replacement."""
+    """A full node that lags needs more space or a replacement."""
     answers = statuses(state="RECOVERING")
     full = answers["n3"]
     assert isinstance(full, cluster_pb2.StatusResponse)
     full.store_full = True
-    (problem,) = judge(shape(), answers).problems
+    (problem,) = judge(topology(), answers).problems
     assert "give it more space, or replace it" in problem
     assert "delete" not in problem
 
 
-def test_health_command_answers_scripts_with_its_exit_code(run: Run, cluster: AdminCluster) -> None:
-    """0 and a sentence; 4 with what is wrong, in a table and in JSON; --wait gives up when its time is over."""
+def test_health_exit_code_reflects_result(run: Run, cluster: AdminCluster) -> None:
+    """An unhealthy cluster exits with 4, also after `--wait` times out."""
     healthy = run("health")
     assert (healthy.code, healthy.out.splitlines()[-1]) == (
         0,
@@ -158,25 +156,27 @@ def test_health_command_answers_scripts_with_its_exit_code(run: Run, cluster: Ad
     )
     cluster.leaders[1] = None
     for arguments in (("health",), ("health", "--wait", "0.3")):
-        ill = run(*arguments)
-        assert (ill.code, ill.out.splitlines()[-1]) == (4, "shard 1 has no leader")
-    told = run("health", "-o", "json")
-    assert (told.code, told.json["healthy"], told.json["problems"]) == (4, False, ["shard 1 has no leader"])
+        unhealthy = run(*arguments)
+        assert (unhealthy.code, unhealthy.out.splitlines()[-1]) == (4, "shard 1 has no leader")
+    as_json = run("health", "-o", "json")
+    assert (as_json.code, as_json.json["healthy"], as_json.json["problems"]) == (
+        4,
+        False,
+        ["shard 1 has no leader"],
+    )
 
 
-def test_health_of_a_cluster_that_is_not_there_is_a_finding(run: Run) -> None:
-    """While all nodes restart nobody answers: --wait goes on, and the end says so."""
-    silent = run("health", "--endpoints", "127.0.0.1:9", "-o", "json")
-    assert silent.code == 4
-    assert silent.json["nodes"] == []
-    assert "127.0.0.1:9" in silent.json["problems"][0]
+def test_unreachable_cluster_is_reported_as_a_problem(run: Run) -> None:
+    """It is not an error, because `--wait` must keep polling while all nodes restart."""
+    unreachable = run("health", "--endpoints", "127.0.0.1:9", "-o", "json")
+    assert unreachable.code == 4
+    assert unreachable.json["nodes"] == []
+    assert "127.0.0.1:9" in unreachable.json["problems"][0]
 
 
 @pytest.mark.parametrize("command", ["status", "health"])
-def test_node_that_alone_denies_access_is_shown_as_such(
-    run: Run, cluster: AdminCluster, command: str
-) -> None:
-    """A node with outdated rules does not hide the answers of the others."""
+def test_node_that_denies_access_is_reported(run: Run, cluster: AdminCluster, command: str) -> None:
+    """A node with outdated access rules does not hide the responses of the others."""
     denial = Refusal(
         grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", message="user ann may not do this"
     )
@@ -200,11 +200,11 @@ def test_node_that_alone_denies_access_is_shown_as_such(
 def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     fields: dict[str, Any], problems: list[str], warnings: list[str]
 ) -> None:
-    """The last two answers are those of an older release, which reports no lifetime and must still be upgradable."""
+    """The last two cases model an older release, which reports no lifetime and must be upgradable."""
     answers = statuses()
     answer = answers["n2"]
     assert not isinstance(answer, CliError)
     answer.MergeFrom(cluster_pb2.StatusResponse(**{"certificate_expires_s": 5 * 3600, **fields}))
-    found = judge(shape(), answers)
+    found = judge(topology(), answers)
     assert (found.problems, found.warnings) == (problems, warnings)
     assert all(f"warning: {warning}" in parts_of(found) for warning in warnings)

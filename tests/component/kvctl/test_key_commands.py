@@ -1,4 +1,4 @@
-"""`kvctl put | get | del | cas | incr | range | write-status`, against a fake cluster over real gRPC."""
+"""Tests `kvctl put | get | del | cas | incr | range | write-status` against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -19,13 +19,12 @@ AFTER_THE_TIMEOUT_MS = 3_600_000
 
 
 def test_put_and_get_round_trip_as_text(run: Run, cluster: AdminCluster) -> None:
-    """A value that was put is what get prints, alone on its line."""
     assert run("put", "greeting", "hällo").out == "ok  revision 1\n"
     assert run("get", "greeting").out == "hällo\n"
 
 
 def test_get_of_an_absent_key_exits_with_1(run: Run, cluster: AdminCluster) -> None:
-    """Not found is an exit code of its own; with JSON it is an answer, not an error."""
+    """With `-o json`, a missing key is a regular result and not an error."""
     result = run("get", "nothing")
     assert (result.code, result.out) == (1, "")
     assert "key 'nothing' does not exist" in result.err
@@ -33,8 +32,7 @@ def test_get_of_an_absent_key_exits_with_1(run: Run, cluster: AdminCluster) -> N
     assert (result.code, result.json["found"], result.err) == (1, False, "")
 
 
-def test_get_as_json_tells_what_was_served(run: Run, cluster: AdminCluster) -> None:
-    """Programs get the value, its revision, and who served it at what level."""
+def test_get_json_includes_revision_and_serving_details(run: Run, cluster: AdminCluster) -> None:
     run("put", "k", "v")
     answer = run("get", "k", "-o", "json", "--consistency", "eventual").json
     assert (answer["key"], answer["value"], answer["revision"], answer["tentative"]) == ("k", "v", 1, False)
@@ -42,10 +40,9 @@ def test_get_as_json_tells_what_was_served(run: Run, cluster: AdminCluster) -> N
     assert answer["served"]["shard"] == cluster.shard_of("k")
 
 
-def test_value_from_standard_input_is_taken_as_it_is(
+def test_value_from_stdin_is_stored_verbatim(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`-` reads bytes, newline and all; --raw writes them back unchanged."""
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"two\nlines\n")))
     run("put", "k", "-")
     assert run("get", "k", "--raw").out == "two\nlines\n"
@@ -54,20 +51,19 @@ def test_value_from_standard_input_is_taken_as_it_is(
 @pytest.mark.parametrize(
     ("option", "key", "value"), [("--hex", "00ff", "c0ffee"), ("--base64", "AP8=", "wP/u")]
 )
-def test_bytes_go_in_and_out_in_the_encoding_asked_for(
+def test_binary_keys_and_values_round_trip_in_requested_encoding(
     run: Run, cluster: AdminCluster, option: str, key: str, value: str
 ) -> None:
-    """Keys and values that are not text can be given, shown, and told apart in JSON."""
     run("put", key, value, option)
     assert run("get", key, option).out.strip() == value
     assert run("get", key, option, "-o", "json").json[f"value_{option[2:]}"] == value
     assert cluster.shards[cluster.shard_of(b"\x00\xff")].tables[-1][b"\x00\xff"].value == b"\xc0\xff\xee"
 
 
-def test_value_that_is_no_text_is_escaped_or_base64(
+def test_binary_value_is_escaped_or_base64(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without an encoding a person sees escapes, a pipe gets the bytes, and JSON base64 under another name."""
+    """A terminal gets escapes, a pipe gets the raw bytes, and JSON gets a `value_base64` field."""
     run("put", "6b", "ff41", "--hex")
     assert run("get", "k", "-o", "json").json["value_base64"] == "/0E="
     assert run("range").out.splitlines()[1].split()[:2] == ["k", "\\xffA"]
@@ -80,13 +76,14 @@ def test_value_that_is_no_text_is_escaped_or_base64(
 
 
 HOSTILE = "a\x1b[2J\x07\x00\x7f\x9b1m\r\n\tb\u202e"
-"""Clears the screen, rings, colours, and runs backwards."""
+"""Control characters that clear the screen, ring the bell, set a text style and reverse the text direction.
+"""
 
 
 def test_control_characters_never_reach_a_terminal_or_a_table(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A value from somebody else cannot command the terminal; a value on a terminal keeps its lines and tabs."""
+    """Stored data cannot control the terminal. `get` keeps the newlines and tabs of a value."""
     run("put", HOSTILE.encode().hex(), HOSTILE.encode().hex(), "--hex")
     escaped = r"a\x1b[2J\x07\x00\x7f\x9b1m\r\n\tb\u202e"
     assert run("range").out.splitlines()[1].split()[:2] == [escaped, escaped]
@@ -105,10 +102,10 @@ def test_control_characters_never_reach_a_terminal_or_a_table(
         assert screen.shown == expected.encode() + b"\n"
 
 
-def test_range_cuts_long_values_on_a_terminal_only(
+def test_range_truncates_long_values_only_on_terminal(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A pipe gets every value whole; a terminal gets a line a key, unless everything is asked for."""
+    """`-o wide` disables the truncation."""
     key = "k" * 200
     value = "ä" * 2048
     run("put", key, value)
@@ -125,9 +122,7 @@ def test_range_cuts_long_values_on_a_terminal_only(
 
 
 @pytest.mark.parametrize(("option", "text"), [("--hex", "xyz"), ("--base64", "*")])
-def test_bytes_that_do_not_decode_are_a_usage_error(
-    run: Run, cluster: AdminCluster, option: str, text: str
-) -> None:
+def test_undecodable_argument_is_usage_error(run: Run, cluster: AdminCluster, option: str, text: str) -> None:
     """The error names the argument and its encoding."""
     result = run("put", text, "00", option)
     assert result.code == 2
@@ -136,12 +131,10 @@ def test_bytes_that_do_not_decode_are_a_usage_error(
 
 
 def test_hex_and_base64_together_are_a_usage_error(run: Run, cluster: AdminCluster) -> None:
-    """One encoding at a time."""
     assert run("get", "k", "--hex", "--base64").code == 2
 
 
-def test_delete_says_whether_the_key_existed(run: Run, cluster: AdminCluster) -> None:
-    """Deleting twice succeeds twice, and tells the difference."""
+def test_delete_reports_whether_key_existed(run: Run, cluster: AdminCluster) -> None:
     run("put", "k", "v")
     assert run("del", "k").out == "deleted  revision 2\n"
     again = run("del", "k")
@@ -149,8 +142,8 @@ def test_delete_says_whether_the_key_existed(run: Run, cluster: AdminCluster) ->
     assert run("del", "k", "-o", "json").json["found"] is False
 
 
-def test_delete_with_a_prefix_needs_yes_in_a_script(run: Run, cluster: AdminCluster) -> None:
-    """Without it, it says what would go, and nothing goes. An empty prefix is every key, as where a variable is not set."""
+def test_prefix_delete_requires_yes_without_terminal(run: Run, cluster: AdminCluster) -> None:
+    """An empty prefix is always rejected, because an unset shell variable would delete every key."""
     for key in ("a1", "a2", "a3", "a4", "b"):
         run("put", key, "v")
     result = run("del", "--prefix", "a")
@@ -164,10 +157,9 @@ def test_delete_with_a_prefix_needs_yes_in_a_script(run: Run, cluster: AdminClus
 
 
 @pytest.mark.parametrize(("typed", "left"), [("y\n", 0), ("n\n", 1), ("\n", 1)])
-def test_delete_with_a_prefix_asks_at_a_terminal(
+def test_prefix_delete_asks_for_confirmation_on_terminal(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch, typed: str, left: int
 ) -> None:
-    """It shows the keys first; only a yes is one."""
     run("put", "user/1", "v")
     keyboard = io.StringIO(typed)
     monkeypatch.setattr(keyboard, "isatty", lambda: True)
@@ -177,10 +169,9 @@ def test_delete_with_a_prefix_asks_at_a_terminal(
     assert run("range", "--count").out == f"{left}\n"
 
 
-def test_delete_that_fails_halfway_says_how_far_it_was(
+def test_failed_prefix_delete_reports_progress_and_failed_key(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The others are gone; the error names the key that is not."""
     for key in ("a1", "a2", "a3"):
         run("put", key, "v")
     for node in cluster.nodes.values():
@@ -193,7 +184,7 @@ def test_delete_that_fails_halfway_says_how_far_it_was(
 
 
 def test_delete_takes_either_a_key_or_a_prefix(run: Run, cluster: AdminCluster) -> None:
-    """Neither and both are usage errors, and so is what is meant for one key."""
+    """Options that apply to a single key cannot be combined with `--prefix`."""
     for arguments in (
         (),
         ("k", "--prefix", "k"),
@@ -204,7 +195,7 @@ def test_delete_takes_either_a_key_or_a_prefix(run: Run, cluster: AdminCluster) 
 
 
 def test_cas_writes_only_on_the_expected_revision(run: Run, cluster: AdminCluster) -> None:
-    """Exit code 3 says that the revision was another one, and which."""
+    """A mismatch exits with 3 and reports the actual revision."""
     assert run("cas", "k", "a", "--absent").code == 0
     assert run("cas", "k", "b", "--if-revision", "1").code == 0
     result = run("cas", "k", "c", "--if-revision", "1", "-o", "json")
@@ -215,32 +206,28 @@ def test_cas_writes_only_on_the_expected_revision(run: Run, cluster: AdminCluste
 
 
 def test_cas_needs_exactly_one_condition(run: Run, cluster: AdminCluster) -> None:
-    """Neither and both are usage errors."""
     for conditions in ((), ("--absent", "--if-revision", "1")):
         result = run("cas", "k", "v", *conditions)
         assert result.code == 2
         assert "exactly one of" in result.err
 
 
-def test_cas_absent_of_an_existing_key_says_that_it_exists(run: Run, cluster: AdminCluster) -> None:
-    """Not a revision that the caller never gave, but what is in the way."""
+def test_cas_absent_reports_that_key_exists(run: Run, cluster: AdminCluster) -> None:
+    """The message does not mention an expected revision, because the user gave none."""
     run("put", "k", "v")
     result = run("cas", "k", "w", "--absent", "-o", "json")
     assert (result.code, result.error["message"]) == (3, "key 'k' already exists (revision 1)")
 
 
 def test_incr_adds_and_prints_the_sum(run: Run, cluster: AdminCluster) -> None:
-    """The number alone, which a script can take; one more without a number, less with a negative one."""
+    """The output is only the number, for use in scripts. The default increment is 1."""
     assert [run("incr", "k", *more).out for more in ((), ("41",), ("-2",))] == ["1\n", "42\n", "40\n"]
     assert run("get", "k").out == "40\n"
     answer = run("increment", "k", "-o", "json").json
     assert (answer["key"], answer["number"], answer["revision"]) == ("k", 41, 4)
 
 
-def test_incr_that_a_bound_forbids_exits_with_3_and_says_what_the_key_holds(
-    run: Run, cluster: AdminCluster
-) -> None:
-    """As cas; and nothing was added."""
+def test_incr_out_of_bounds_exits_with_3_and_reports_current_value(run: Run, cluster: AdminCluster) -> None:
     run("put", "stock", "2")
     result = run("incr", "stock", "-3", "--min", "0")
     assert (result.code, result.out) == (3, "")
@@ -251,8 +238,7 @@ def test_incr_that_a_bound_forbids_exits_with_3_and_says_what_the_key_holds(
     assert run("incr", "stock", "-2", "--min", "0").out == "0\n"
 
 
-def test_incr_of_what_is_no_number_exits_with_2(run: Run, cluster: AdminCluster) -> None:
-    """It names the key, and says how to see what is there."""
+def test_incr_of_non_numeric_value_exits_with_2(run: Run, cluster: AdminCluster) -> None:
     run("put", "k", "many")
     result = run("incr", "k")
     assert result.code == 2
@@ -260,18 +246,15 @@ def test_incr_of_what_is_no_number_exits_with_2(run: Run, cluster: AdminCluster)
     assert "hint: the value must be a decimal integer" in result.err
 
 
-def test_incr_on_one_replica_prints_the_operation(run: Run, cluster: AdminCluster) -> None:
-    """Nobody knows the sum yet."""
+def test_eventual_incr_prints_operation_id(run: Run, cluster: AdminCluster) -> None:
+    """The sum is not known until the write is applied."""
     result = run("incr", "k", "5", "-c", "eventual", "-o", "json").json
     assert (result["number"], result["acks"]) == (None, 1)
     assert run("write-status", result["operation_id"]).out == "applied  revision 1\n"
     assert run("get", "k").out == "5\n"
 
 
-def test_eventual_put_prints_the_operation_and_operation_tells_its_fate(
-    run: Run, cluster: AdminCluster
-) -> None:
-    """The id that put prints is what operation takes: pending first, applied in the end."""
+def test_write_status_follows_eventual_put_from_pending_to_applied(run: Run, cluster: AdminCluster) -> None:
     cluster.holds_eventual = True
     accepted = run("put", "k", "v", "-c", "eventual", "-o", "json").json
     assert (accepted["revision"], accepted["acks"]) == (0, 1)
@@ -280,15 +263,13 @@ def test_eventual_put_prints_the_operation_and_operation_tells_its_fate(
     assert run("write-status", accepted["operation_id"], "--wait").out == "applied  revision 1\n"
 
 
-def test_operation_that_waits_in_vain_exits_with_4(run: Run, cluster: AdminCluster) -> None:
-    """--wait is bounded by --timeout."""
+def test_write_status_wait_exits_with_4_on_timeout(run: Run, cluster: AdminCluster) -> None:
     cluster.holds_eventual = True
     accepted = run("put", "k", "v", "-c", "eventual", "-o", "json").json
     assert run("write-status", accepted["operation_id"], "--wait", "--timeout", "0.1").code == 4
 
 
-def test_operation_superseded_names_the_winner(run: Run, cluster: AdminCluster) -> None:
-    """A write that took no effect says so, and what won."""
+def test_write_status_of_superseded_write_names_the_winner(run: Run, cluster: AdminCluster) -> None:
     cluster.holds_eventual = True
     accepted = run("put", "k", "old", "-c", "eventual", "-o", "json").json
     run("put", "k", "new")
@@ -297,13 +278,11 @@ def test_operation_superseded_names_the_winner(run: Run, cluster: AdminCluster) 
     assert (result.code, result.out) == (0, "superseded  revision 2  by revision 1 (strong write)\n")
 
 
-def test_operation_nobody_knows_exits_with_1(run: Run, cluster: AdminCluster) -> None:
-    """An unknown id is not found."""
+def test_write_status_of_unknown_id_exits_with_1(run: Run, cluster: AdminCluster) -> None:
     assert run("write-status", "n1.99").code == 1
 
 
 def test_range_lists_pages_and_counts(run: Run, cluster: AdminCluster) -> None:
-    """A prefix, a page at a time, all pages, only the keys, or only their number."""
     for number in range(5):
         run("put", f"a{number}", str(number))
     run("put", "b", "x")
@@ -327,10 +306,10 @@ def test_range_lists_pages_and_counts(run: Run, cluster: AdminCluster) -> None:
     assert table[1].split()[:2] == ["a4", "4"]
 
 
-def test_session_is_carried_from_call_to_call_in_a_file(
+def test_session_file_carries_session_across_commands(
     run: Run, cluster: AdminCluster, tmp_path: Path
 ) -> None:
-    """A session read sees the session's own write even at a replica that lags behind."""
+    """A session read sees the session's own write, even if the followers lag."""
     for node in cluster.nodes.values():
         node.lag = dict.fromkeys(range(4), 0) if node is not cluster.leader_of("k") else {}
     token = str(tmp_path / "session")
@@ -340,7 +319,7 @@ def test_session_is_carried_from_call_to_call_in_a_file(
 
 
 def test_bounded_read_without_a_bound_is_a_usage_error(run: Run, cluster: AdminCluster) -> None:
-    """The SDK's own checks come out as usage errors that name the field."""
+    """The SDK's argument validation surfaces as a usage error that names the field."""
     result = run("get", "k", "-c", "bounded")
     assert result.code == 2
     assert "max_staleness" in result.err
@@ -358,10 +337,10 @@ def test_bounded_read_without_a_bound_is_a_usage_error(run: Run, cluster: AdminC
     ],
     ids=lambda value: value.reason if isinstance(value, Refusal) else None,
 )
-def test_put_that_is_refused_exits_with_the_code_of_its_reason(
+def test_rejected_put_exits_with_code_of_its_reason(
     run: Run, cluster: AdminCluster, refusal: Refusal, code: int
 ) -> None:
-    """Scripts can tell what went wrong without reading the message. What may have happened is 5."""
+    """Scripts need not parse the message. Exit code 5 means that the outcome is unknown."""
     for _ in range(50):
         cluster.refuse_next(replace(refusal, retry_after_ms=AFTER_THE_TIMEOUT_MS))
     result = run("put", "k", "v", "-o", "json")
@@ -370,8 +349,7 @@ def test_put_that_is_refused_exits_with_the_code_of_its_reason(
     assert result.error["message"]
 
 
-def test_put_without_a_leader_exits_with_4_and_says_what_to_do(run: Run, cluster: AdminCluster) -> None:
-    """The message names the key, the hint the next step."""
+def test_put_without_leader_exits_with_4_and_prints_hint(run: Run, cluster: AdminCluster) -> None:
     for _ in range(50):
         cluster.refuse_next(replace(NO_LEADER, retry_after_ms=AFTER_THE_TIMEOUT_MS))
     result = run("put", "k", "v")
@@ -380,8 +358,7 @@ def test_put_without_a_leader_exits_with_4_and_says_what_to_do(run: Run, cluster
     assert "hint:" in result.err
 
 
-def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A cluster that is not there is unavailable, and the error names the address."""
+def test_get_from_unreachable_cluster_exits_with_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvctl.cli.options.TIMEOUT_S", 3600.0)  # The command must not wait for its timeout.
     result = run("get", "k", "--endpoints", "127.0.0.1:9,127.0.0.1:11")
     assert result.code == 4
@@ -389,10 +366,9 @@ def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.Mon
     assert "kvctl cluster up" in result.err
 
 
-def test_session_file_that_cannot_be_written_is_one_line(
+def test_unwritable_session_file_is_usage_error_without_traceback(
     run: Run, cluster: AdminCluster, tmp_path: Path
 ) -> None:
-    """A wrong path is the user's error, not a defect with a trace."""
     result = run("put", "k", "v", "--session", str(tmp_path / "no" / "file"))
     assert result.code == 2
     assert "no such file or directory" in result.err
@@ -400,6 +376,5 @@ def test_session_file_that_cannot_be_written_is_one_line(
 
 
 @pytest.mark.parametrize("endpoints", ["nowhere", "host:0", "host:99999", ":7401", ","])
-def test_endpoints_that_are_none_are_a_usage_error(run: Run, endpoints: str) -> None:
-    """Every malformed endpoint is refused before anything is sent."""
+def test_malformed_endpoints_are_usage_error(run: Run, endpoints: str) -> None:
     assert run("get", "k", "--endpoints", endpoints).code == 2

@@ -28,7 +28,7 @@ def target(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.parametrize("mode", [0o600, 0o640, 0o666, 0o400], ids=oct)
 def test_replaced_file_keeps_its_mode_and_owner(target: Path, mode: int) -> None:
-    """The temporary file has them before the first byte is written. The target is reached through a symbolic link."""
+    """The temporary file has them before the first write. The target is reached through a symbolic link."""
     target.chmod(mode)
     if os.geteuid() == 0:
         os.chown(target, 1234, 5678)
@@ -78,7 +78,6 @@ def test_replaced_file_keeps_its_access_control_list(target: Path) -> None:
 
 
 def test_interrupted_write_leaves_only_the_old_file(target: Path) -> None:
-    """The temporary file is removed."""
     with pytest.raises(KeyboardInterrupt), atomic_write(target):
         raise KeyboardInterrupt
     assert (list(target.parent.iterdir()), target.read_bytes()) == ([target], b"old")
@@ -94,7 +93,6 @@ def test_named_descriptor_is_written_at_its_position(tmp_path: Path) -> None:
 
 
 def test_fifo_is_written_and_stays_a_fifo(tmp_path: Path) -> None:
-    """Its reader receives the data."""
     path = tmp_path / "fifo"
     os.mkfifo(path)
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:

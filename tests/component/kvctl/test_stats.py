@@ -1,4 +1,4 @@
-"""`kvctl stats`: the metrics that matter, of all nodes, against a fake cluster over real gRPC."""
+"""Tests `kvctl stats` against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -31,7 +31,11 @@ def text(
     full: int = 0,
     slower: int = 0,
 ) -> str:
-    """A node's metrics: `quick` of its puts took at most 1 ms, the others at most 100 ms, and `slower` ones even longer."""
+    """Return a node's metrics in the Prometheus text format.
+
+    Of the `puts + failed` requests, `quick` took at most 1 ms and the rest at most 100 ms. Another `slower`
+    requests took longer.
+    """
     slow = puts + failed
     return f"""\
 # TYPE kvnode_node_state gauge
@@ -69,7 +73,7 @@ process_start_time_seconds {started}
 
 
 def latency(puts_ms: Iterable[float]) -> LatencyResponse:
-    """How long its strong puts took, as a node tells that has counted for a minute."""
+    """Return the Latency response of a node that has served these strong puts in one minute."""
     answer = LatencyResponse(incarnation=1, at_ms=61_000, since_ms=1_000)
     whole = Histogram()
     stage = Histogram()
@@ -84,14 +88,13 @@ def latency(puts_ms: Iterable[float]) -> LatencyResponse:
 
 
 def rows(out: str) -> dict[str, list[str]]:
-    """A table's cells by their row's title."""
+    """Return the table's cells by row title."""
     lines = out.splitlines()
     assert re.split(r"\s{2,}", lines[1].strip()) == ["METRIC", "n1", "n2", "n3"]
     return {cells[0]: cells[1:] for cells in (re.split(r"\s{2,}", line.strip()) for line in lines[2:])}
 
 
 def test_stats_show_all_nodes_side_by_side(run: Run, cluster: AdminCluster) -> None:
-    """A row a metric, a column a node; a share of requests, percentiles of requests, sizes for people."""
     cluster.nodes["n1"].metrics = text()
     cluster.nodes["n1"].latency = latency([*range(1, 60), 90.9])
     cluster.nodes["n2"].metrics = text(puts=500, failed=0, quick=495, state="RECOVERING", suspects=1.0)
@@ -111,8 +114,8 @@ def test_stats_show_all_nodes_side_by_side(run: Run, cluster: AdminCluster) -> N
     assert shown["disk free"] == ["3.0 GiB"] * 3
 
 
-def test_stats_and_latency_of_the_same_requests_agree(run: Run, cluster: AdminCluster) -> None:
-    """Both have the same 99th percentile, which no bucket of Prometheus's makes greater than the slowest request."""
+def test_stats_and_latency_report_the_same_p99(run: Run, cluster: AdminCluster) -> None:
+    """The coarse Prometheus buckets must not raise the p99 above the slowest request."""
     node = cluster.nodes["n1"]
     node.metrics, node.latency = text(puts=60, failed=0, quick=0), latency([26.0] * 59 + [27.0])
     shown = rows(run("stats").out)
@@ -121,8 +124,8 @@ def test_stats_and_latency_of_the_same_requests_agree(run: Run, cluster: AdminCl
     assert whole["p99_ms"] == whole["max_ms"] == 27.0
 
 
-def test_stats_count_as_unanswered_what_availability_does(run: Run, cluster: AdminCluster) -> None:
-    """A comparison that failed is an answer, and who gave up is not counted."""
+def test_stats_count_unanswered_requests_as_availability_does(run: Run, cluster: AdminCluster) -> None:
+    """A failed comparison counts as answered, and cancelled requests are not counted."""
     outcomes = {"OK": 6, "COMPARE_FAILED": 1, "NOT_LEADER": 1, "CANCELLED": 92}
     samples = "".join(
         f'kvnode_requests_total{{operation="put",outcome="{outcome}"}} {count}\n'
@@ -132,11 +135,10 @@ def test_stats_count_as_unanswered_what_availability_does(run: Run, cluster: Adm
     assert rows(run("stats").out)["unanswered"][0] == "12.50 %"
 
 
-def test_stats_of_a_node_that_does_not_answer_are_empty(
+def test_stats_mark_unreachable_node_and_show_the_others(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It says so in its column; the others are shown."""
-    monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # Nobody listens there.
+    monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # No process listens on this port.
     monkeypatch.setenv("KVCTL_ENDPOINTS", cluster.endpoints)
     out = run("stats").out
     plain = run("stats", "-o", "json").json
@@ -148,10 +150,10 @@ def test_stats_of_a_node_that_does_not_answer_are_empty(
     assert refused.code == 4
 
 
-def test_stats_over_an_interval_show_what_happened_in_it(
+def test_stats_over_interval_show_deltas(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Counters and buckets as differences, rates by the second; a process that started meanwhile shows all that it has."""
+    """Counters are shown as rates. A node that restarted within the interval counts from its start."""
     for node in cluster.nodes.values():
         node.metrics = text(puts=1000, failed=10, quick=900)
         node.latency = latency([70, 80])
@@ -173,8 +175,7 @@ def test_stats_over_an_interval_show_what_happened_in_it(
     assert shown["disk free"] == ["3.0 GiB"] * 3
 
 
-def test_stats_as_json_have_every_sample(run: Run, cluster: AdminCluster) -> None:
-    """Of one node, with names, labels, kinds and units."""
+def test_stats_json_includes_every_sample(run: Run, cluster: AdminCluster) -> None:
     cluster.nodes["n2"].metrics = text()
     (node,) = run("stats", "--node", "n2", "-o", "json").json["nodes"]
     assert (node["name"], node["answers"]) == ("n2", True)
@@ -191,8 +192,8 @@ def test_stats_as_json_have_every_sample(run: Run, cluster: AdminCluster) -> Non
     )
 
 
-def test_stats_raw_are_the_text_of_one_node(run: Run, cluster: AdminCluster) -> None:
-    """Of the one that is named, or of the first that answers; nothing in it commands a terminal."""
+def test_stats_raw_prints_metrics_of_one_node(run: Run, cluster: AdminCluster) -> None:
+    """The default is the first node that responds. Control characters are escaped."""
     cluster.nodes["n1"].metrics, cluster.nodes["n2"].metrics = text(puts=1), text(puts=2)
     assert run("stats", "--raw").out == text(puts=1)
     assert run("stats", "--raw", "--node", "n2").out == text(puts=2)
@@ -201,15 +202,14 @@ def test_stats_raw_are_the_text_of_one_node(run: Run, cluster: AdminCluster) -> 
 
 
 def test_stats_of_an_unknown_node_are_a_usage_error(run: Run, cluster: AdminCluster) -> None:
-    """The error names those that there are."""
     result = run("stats", "--node", "n9")
     assert result.code == 2
     assert "there is no node n9" in result.err
     assert "n1, n2, n3" in result.err
 
 
-def test_stats_ask_only_for_metrics_that_nodes_have() -> None:
-    """Every name in the command is in the server's catalogue, or one of Prometheus's own."""
+def test_stats_use_only_metrics_that_nodes_export() -> None:
+    """Each metric name in the command is defined by the server or is a standard process metric."""
     names = re.findall(r'"((?:kvnode|process)_\w+)"|\'((?:kvnode|process)_\w+)\'', inspect.getsource(stats))
     asked = {SUFFIX.sub("", first or second) for first, second in names}
     known = {family.name for family in FAMILIES}
@@ -222,8 +222,8 @@ def test_stats_ask_only_for_metrics_that_nodes_have() -> None:
     assert len(ROWS) > 25
 
 
-def test_percentile_of_a_histogram_is_that_of_prometheus() -> None:
-    """Within its bucket by proportion; beyond the last bound, that bound; of nothing, none."""
+def test_histogram_percentile_matches_prometheus() -> None:
+    """The value is interpolated within its bucket and capped at the last finite bound."""
     metrics = NodeMetrics(text(puts=100, failed=0, quick=50))
     name = "kvnode_request_duration_seconds"
     assert metrics.percentile(name, 25) == pytest.approx(0.0005)

@@ -1,4 +1,4 @@
-"""The program in odd surroundings: a locale without our characters, a standard output that is full, closed, or not read."""
+"""Tests kvctl with unusual locales and with standard streams that are full, closed or no longer read."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SHELL_TIMEOUT_S = 60.0
 
 
 def shell(command: str, environment: Mapping[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    """`kvctl` stands for the program in a process of its own; the exit code is that of the whole command."""
+    """Run `command` in bash with pipefail, where `kvctl` starts the program in a subprocess."""
     program = f'kvctl() {{ {sys.executable} -m kvctl "$@"; }}; set -o pipefail; {command}'
     return subprocess.run(
         ["bash", "-c", program],
@@ -37,10 +37,8 @@ def shell(command: str, environment: Mapping[str, str] | None = None) -> subproc
 @pytest.mark.parametrize(
     ("where", "why"), [("> /dev/full", "no space left on device"), (">&-", "bad file descriptor")]
 )
-def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(
-    cluster: AdminCluster, where: str, why: str
-) -> None:
-    """The write itself is done: the code says neither that it failed nor that nobody knows."""
+def test_unwritable_stdout_exits_with_9(cluster: AdminCluster, where: str, why: str) -> None:
+    """The put has succeeded, so the exit code must not suggest a failure or an unknown outcome."""
     result = shell(f"kvctl put k v {where}")
     assert result.returncode == 9
     assert result.stderr == f"error: cannot write to standard output: {why}\n"
@@ -48,23 +46,20 @@ def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(
 
 
 @pytest.mark.slow
-def test_reader_that_goes_ends_the_program_quietly(cluster: AdminCluster) -> None:
-    """Also a program that would never end by itself, and help."""
+def test_broken_pipe_ends_program_quietly(cluster: AdminCluster) -> None:
     for command in ("kvctl status --watch --every 0.1 | head -n 1", "kvctl --help | head -n 1"):
         result = shell(command)
         assert (result.returncode, result.stderr) == (0, "")
 
 
 @pytest.mark.slow
-def test_errors_that_cannot_be_written_do_not_change_the_exit_code() -> None:
-    """A script still learns what happened."""
+def test_unwritable_stderr_does_not_change_exit_code() -> None:
     assert shell("kvctl get k -e 127.0.0.1:9 2> /dev/full").returncode == 4
     assert shell("kvctl nonsense 2>&-").returncode == 2
 
 
 @pytest.mark.slow
-def test_closed_standard_input_is_no_empty_value(cluster: AdminCluster) -> None:
-    """Nothing is written that nobody gave."""
+def test_closed_stdin_is_not_read_as_empty_value(cluster: AdminCluster) -> None:
     result = shell("kvctl put k - <&-")
     assert (result.returncode, result.stderr) == (2, "error: standard input: bad file descriptor\n")
     assert shell("kvctl get k").returncode == 1
@@ -73,8 +68,8 @@ def test_closed_standard_input_is_no_empty_value(cluster: AdminCluster) -> None:
 @pytest.mark.parametrize(
     ("encoding", "shown"), [("ascii", r"caf\u00e9"), ("latin-1", "café"), ("utf-8", "café")]
 )
-def test_any_locale_gets_an_answer(monkeypatch: pytest.MonkeyPatch, encoding: str, shown: str) -> None:
-    """What it cannot say is escaped, signs of ours become similar ones, and columns stay columns."""
+def test_output_adapts_to_locale_encoding(monkeypatch: pytest.MonkeyPatch, encoding: str, shown: str) -> None:
+    """Data that cannot be encoded is escaped, kvctl's own symbols become ASCII, and columns stay aligned."""
     screen = Screen(is_terminal=False)
     monkeypatch.setattr(sys, "stdout", screen)
     screen.reconfigure(encoding=encoding, errors="kvctl")
@@ -91,10 +86,9 @@ def test_any_locale_gets_an_answer(monkeypatch: pytest.MonkeyPatch, encoding: st
     ("environment", "expected"),
     [({"TERM": "xterm"}, True), ({"TERM": "dumb"}, False), ({"TERM": "xterm", "NO_COLOR": "1"}, False)],
 )
-def test_colours_are_for_terminals_that_have_them(
+def test_colours_require_capable_terminal_without_no_color(
     monkeypatch: pytest.MonkeyPatch, environment: dict[str, str], expected: bool
 ) -> None:
-    """And for people who want them; a pipe never gets any."""
     monkeypatch.delenv("NO_COLOR", raising=False)
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
@@ -102,15 +96,15 @@ def test_colours_are_for_terminals_that_have_them(
     assert not has_colours(Screen(is_terminal=False))
 
 
-def test_user_without_a_home_can_do_without(
+def test_kvctl_works_without_home_directory(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither HOME nor an entry in passwd, as in a container: keys are read and written, and a playground needs a directory."""
+    """A container may have neither HOME nor a passwd entry. Only the playground then needs `--dir`."""
 
-    def nobody() -> Path:
+    def no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
-    monkeypatch.setattr(Path, "home", nobody)
+    monkeypatch.setattr(Path, "home", no_home)
     monkeypatch.delenv("XDG_STATE_HOME")
     assert run("put", "k", "v").code == 0
     result = run("cluster", "up")

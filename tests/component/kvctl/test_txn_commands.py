@@ -1,4 +1,4 @@
-"""`kvctl txn run | list | show | resolve`, against a fake cluster over real gRPC."""
+"""Tests `kvctl txn run | list | show | resolve` against a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -36,29 +36,29 @@ else  range o limit 1 keys-only
 
 @pytest.fixture
 def sale(tmp_path: Path) -> str:
-    """A file with a transaction of all kinds of lines."""
+    """Write the SALE transaction to a file and return its path."""
     (tmp_path / "sale.txn").write_text(SALE)
     return str(tmp_path / "sale.txn")
 
 
-def test_run_takes_then_where_all_comparisons_hold_and_else_where_not(
+def test_run_takes_then_branch_only_if_all_comparisons_hold(
     run: Run, cluster: AdminCluster, sale: str
 ) -> None:
-    """The branch, and a line for each operation; all reads see the state before the writes. Both outcomes are a success."""
+    """All reads see the state before the writes. Both branches exit with 0."""
     for key, value in (("stock/1", "3"), ("user/7", "ada"), ("other", "x")):
         run("put", key, value)
     result = run("txn", "run", sale)
     assert result.code == 0
     assert [re.sub(r"  +|\d+$", " ", line).strip() for line in result.out.splitlines()] == [
         "then",
-        *(
-            "put stock/1 ok revision",
-            "put order/9 ok revision",
-            "delete cart/7 did not exist",
-            "delete user/7 deleted revision",
-        ),
-        *("get stock/1 3 revision", "get order/9 does not exist"),
-        *("range user/ 1 key", "user/7 ada revision"),
+        "put stock/1 ok revision",
+        "put order/9 ok revision",
+        "delete cart/7 did not exist",
+        "delete user/7 deleted revision",
+        "get stock/1 3 revision",
+        "get order/9 does not exist",
+        "range user/ 1 key",
+        "user/7 ada revision",
     ]
     again = run("txn", "run", sale)
     revisions = {key: run("get", key, "-o", "json").json["revision"] for key in ("stock/1", "order/9")}
@@ -73,8 +73,7 @@ def test_run_takes_then_where_all_comparisons_hold_and_else_where_not(
     )
 
 
-def test_run_as_json_has_a_result_for_each_operation(run: Run, cluster: AdminCluster, sale: str) -> None:
-    """Programs get the branch, the results in order, and who served."""
+def test_run_json_has_result_for_each_operation(run: Run, cluster: AdminCluster, sale: str) -> None:
     for key, value in (("stock/1", "3"), ("user/7", "ada")):
         run("put", key, value)
     answer = run("txn", "run", sale, "-o", "json").json
@@ -94,21 +93,22 @@ def test_run_as_json_has_a_result_for_each_operation(run: Run, cluster: AdminClu
     assert "value" not in names
 
 
-def test_run_without_an_else_exits_with_3_where_a_comparison_fails(
+def test_run_without_else_exits_with_3_if_comparison_fails(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing was done, and scripts can tell. From standard input, and without saying `run`."""
+    """The transaction comes from stdin, and the word `run` is omitted."""
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"if exists k\nthen put other v\n")))
     result = run("txn", "-", "-o", "json")
     assert (result.code, result.out, result.error["reason"]) == (3, "", "COMPARE_FAILED")
     assert run("get", "other").code == 1
 
 
-def test_run_adds_to_numbers_and_compares_them(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
-    """The sum of each increment. A bound of `then` is a comparison; in `else` nothing is added then, and it says so."""
+def test_run_increments_and_compares_numbers(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """A bound in `then` acts as a comparison. In `else`, the increment is skipped and reported."""
     file = tmp_path / "sell"
     file.write_text(
-        "if number sold < 2\nthen increment stock -1 min 0\nthen increment sold\nelse increment stock -1 min 0"
+        "if number sold < 2\nthen increment stock -1 min 0\nthen increment sold\n"
+        "else increment stock -1 min 0"
     )
     run("put", "stock", "1")
     assert (
@@ -125,10 +125,8 @@ def test_run_adds_to_numbers_and_compares_them(run: Run, cluster: AdminCluster, 
     }
 
 
-def test_run_that_fails_for_a_key_names_it_as_people_do(
-    run: Run, cluster: AdminCluster, tmp_path: Path
-) -> None:
-    """Not as the nodes, which say b'word'."""
+def test_run_error_shows_key_without_bytes_prefix(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """Nodes write the key as b'word'."""
     refusal = Refusal(grpc.StatusCode.FAILED_PRECONDITION, "NOT_A_NUMBER", message="key b'word' holds 'many'")
     for node in cluster.nodes.values():
         node.faults.append(Fault(before=refusal))
@@ -137,17 +135,15 @@ def test_run_that_fails_for_a_key_names_it_as_people_do(
     assert (result.code, "key 'word' holds 'many'" in result.err) == (2, True)
 
 
-def test_run_of_a_file_that_is_named_like_no_command_needs_no_run(
-    run: Run, cluster: AdminCluster, sale: str
-) -> None:
-    """`kvctl txn FILE`; what is neither a command nor a file is an error that names it."""
+def test_txn_with_file_argument_implies_run(run: Run, cluster: AdminCluster, sale: str) -> None:
+    """An argument that is neither a command nor a file is named in the error."""
     assert run("txn", sale).out.startswith("else\n")
     assert "No such command 'lsit'" in run("txn", "lsit").err
     assert "nowhere: no such file or directory" in run("txn", "run", "nowhere").err
 
 
-def test_run_in_an_encoding_takes_and_shows_bytes(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
-    """--hex is for the file's keys and values and for the answer's; without it a file's bytes are taken as they are."""
+def test_run_applies_encoding_to_file_and_output(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """Without an encoding option, the file's bytes are used verbatim."""
     (tmp_path / "hex").write_text("then put 00ff c0ffee\nthen get 00ff")
     assert run("txn", "run", str(tmp_path / "hex"), "--hex").out.splitlines()[1] == "put 00ff  ok  revision 1"
     (tmp_path / "raw").write_bytes(b"if exists \0\xff\nthen get \0\xff")
@@ -164,20 +160,17 @@ def test_run_in_an_encoding_takes_and_shows_bytes(run: Run, cluster: AdminCluste
         ("\n".join(f"then put k{number} v" for number in range(129)), "128"),
     ],
 )
-def test_run_of_what_is_no_transaction_exits_with_2(
+def test_run_of_invalid_transaction_exits_with_2(
     run: Run, cluster: AdminCluster, tmp_path: Path, text: str, message: str
 ) -> None:
-    """Whether a line, a value, or the whole is wrong."""
+    """The cases are a malformed line, an oversized value and too many operations."""
     (tmp_path / "wrong").write_text(text)
     result = run("txn", "run", str(tmp_path / "wrong"))
     assert result.code == 2
     assert message in result.err
 
 
-def test_run_that_loses_against_another_transaction_exits_with_6(
-    run: Run, cluster: AdminCluster, sale: str
-) -> None:
-    """A conflict is a refusal: nothing was done, try again."""
+def test_run_exits_with_6_on_conflict(run: Run, cluster: AdminCluster, sale: str) -> None:
     for node in cluster.nodes.values():
         node.faults.extend([Fault(before=Refusal(grpc.StatusCode.ABORTED, "CONFLICT"))] * 50)
     result = run("txn", "run", sale, "-o", "json")
@@ -185,14 +178,14 @@ def test_run_that_loses_against_another_transaction_exits_with_6(
 
 
 STARTED = 1_700_000_000_000 << 16
-UNDER_WAY = f"{STARTED}.aa"
+IN_FLIGHT = f"{STARTED}.aa"
 ENDED = f"{STARTED - 1}.bb"
 
 
-def know(
+def add_transaction(
     cluster: AdminCluster, name: str, shard: int, state: pb.TransactionState, nodes: str = "n1 n2 n3"
 ) -> None:
-    """Let the shard's replicas on these nodes know a transaction over the shards 1 and 2."""
+    """Record on the given replicas of `shard` a transaction that spans shards 1 and 2."""
     for node in nodes.split():
         info = cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=state)
         info.leader = cluster.leaders[shard] == node
@@ -209,30 +202,30 @@ def know(
 
 @pytest.fixture
 def busy(cluster: AdminCluster) -> AdminCluster:
-    """A transaction that is decided but not applied in shard 2, where a follower is behind; and one that was aborted."""
+    """Add an aborted transaction, and a committed one that shard 2 has not applied yet.
+
+    In shard 1, the follower n1 lags and has not seen the commit decision.
+    """
     assert cluster.leaders == ["n1", "n2", "n3", "n1"]
-    know(cluster, UNDER_WAY, 1, pb.TRANSACTION_STATE_PREPARED, "n1")
-    know(cluster, UNDER_WAY, 1, pb.TRANSACTION_STATE_COMMITTING, "n2 n3")
-    know(cluster, UNDER_WAY, 2, pb.TRANSACTION_STATE_PREPARED)
-    know(cluster, ENDED, 1, pb.TRANSACTION_STATE_ABORTED)
+    add_transaction(cluster, IN_FLIGHT, 1, pb.TRANSACTION_STATE_PREPARED, "n1")
+    add_transaction(cluster, IN_FLIGHT, 1, pb.TRANSACTION_STATE_COMMITTING, "n2 n3")
+    add_transaction(cluster, IN_FLIGHT, 2, pb.TRANSACTION_STATE_PREPARED)
+    add_transaction(cluster, ENDED, 1, pb.TRANSACTION_STATE_ABORTED)
     return cluster
 
 
-def test_list_shows_each_transaction_once_a_shard_as_the_leader_has_it(run: Run, busy: AdminCluster) -> None:
-    """A follower that is behind does not confuse anybody; nothing in a key commands the terminal."""
+def test_list_shows_leader_view_once_per_shard(run: Run, busy: AdminCluster) -> None:
+    """The lagging follower's state is hidden, and control characters in keys are escaped."""
     rows = [line.split() for line in run("txn", "list", "-o", "wide").out.splitlines()]
     assert rows[0] == ["ID", "SHARD", "STATE", "ANCHOR", "PARTICIPANTS", "AGE", "KEYS"]
     assert [row[:4] for row in rows[1:]] == [
-        [UNDER_WAY, "1", "COMMITTING", "1"],
-        [UNDER_WAY, "2", "PREPARED", "1"],
+        [IN_FLIGHT, "1", "COMMITTING", "1"],
+        [IN_FLIGHT, "2", "PREPARED", "1"],
     ]
     assert " ".join(rows[1][4:]) == r"1, 2 3.2 s stock/1, a\x1b, \xff and 1 more"
 
 
-def test_list_narrows_to_a_shard_and_widens_to_ended_ones_and_all_replicas(
-    run: Run, busy: AdminCluster
-) -> None:
-    """--shard, --ended and --all-replicas do what they say."""
+def test_list_supports_shard_ended_and_all_replicas_options(run: Run, busy: AdminCluster) -> None:
     assert [line.split()[1] for line in run("txn", "list", "--shard", "2").out.splitlines()[1:]] == ["2"]
     assert run("txn", "list", "--ended").out.splitlines()[3].split() == [ENDED, "1", "ABORTED"]
     rows = [
@@ -241,11 +234,10 @@ def test_list_narrows_to_a_shard_and_widens_to_ended_ones_and_all_replicas(
     assert [row[2:4] for row in rows] == [["n2", "COMMITTING"], ["n1", "PREPARED"], ["n3", "COMMITTING"]]
 
 
-def test_list_as_json_is_complete_and_exact(run: Run, busy: AdminCluster) -> None:
-    """Every key, in a form that is never ambiguous, and everything a node said."""
+def test_list_json_is_complete_and_unambiguous(run: Run, busy: AdminCluster) -> None:
     answer = run("txn", "list", "-o", "json").json
     anchor = answer["transactions"][0]
-    assert (anchor["transaction_id"], anchor["node"], anchor["state"]) == (UNDER_WAY, "n2", "COMMITTING")
+    assert (anchor["transaction_id"], anchor["node"], anchor["state"]) == (IN_FLIGHT, "n2", "COMMITTING")
     assert anchor["write_keys"] == [{"key": "stock/1"}, {"key": "a\x1b"}, {"key_base64": "/w=="}]
     assert (anchor["read_keys"], anchor["read_prefixes"], anchor["unresolved"]) == (
         [],
@@ -258,8 +250,8 @@ def test_list_as_json_is_complete_and_exact(run: Run, busy: AdminCluster) -> Non
     }
 
 
-def test_list_shows_the_keys_that_most_wait_for_first(run: Run, busy: AdminCluster) -> None:
-    """Each with its leader's word; without any there is no second table."""
+def test_list_shows_most_contended_keys_first(run: Run, busy: AdminCluster) -> None:
+    """The table of contended keys is omitted if there are none."""
     assert "wait for" not in run("txn", "list").out
     busy.nodes["n1"].hot_keys.append(cluster_pb2.HotKey(shard=1, key=b"a", for_locks=2))
     busy.nodes["n3"].hot_keys.append(cluster_pb2.HotKey(shard=2, key=b"stock/1", in_line=7, turn_ms=12))
@@ -272,8 +264,7 @@ def test_list_shows_the_keys_that_most_wait_for_first(run: Run, busy: AdminClust
     assert (first["key"], first["in_line"], first["turn_ms"]) == ("stock/1", 7, 12)
 
 
-def test_list_where_a_node_is_silent_shows_the_others_and_says_so(run: Run, busy: AdminCluster) -> None:
-    """Of a shard whose leader is silent a follower is heard."""
+def test_list_falls_back_to_follower_and_warns_if_leader_is_unreachable(run: Run, busy: AdminCluster) -> None:
     busy.nodes["n2"].faults.append(Fault(before=Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")))
     result = run("txn", "list", "-e", busy.nodes["n1"].address)
     assert [line.split()[1:3] for line in result.out.splitlines()[1:]] == [
@@ -283,18 +274,15 @@ def test_list_where_a_node_is_silent_shows_the_others_and_says_so(run: Run, busy
     assert result.err == "no response from n2; the result may be incomplete\n"
 
 
-def test_list_of_nodes_that_do_not_know_transactions_is_an_error(run: Run, busy: AdminCluster) -> None:
-    """No table that looks as if there were none."""
+def test_list_fails_if_no_node_implements_the_rpc(run: Run, busy: AdminCluster) -> None:
+    """An empty table would suggest that there are no transactions."""
     for node in busy.nodes.values():
         node.faults.append(Fault(before=Refusal(grpc.StatusCode.UNIMPLEMENTED, "UNIMPLEMENTED")))
     assert run("txn", "list", "-o", "json").error["reason"] == "UNIMPLEMENTED"
 
 
-def test_show_tells_all_that_is_known_and_what_the_transaction_waits_for(
-    run: Run, busy: AdminCluster
-) -> None:
-    """A sentence, and every replica's word."""
-    result = run("txn", "show", UNDER_WAY)
+def test_show_prints_summary_and_state_of_each_replica(run: Run, busy: AdminCluster) -> None:
+    result = run("txn", "show", IN_FLIGHT)
     lines = result.out.splitlines()
     assert lines[:2] == [
         "The transaction is committed. It is waiting for shard 2 to apply the writes and release the locks.",
@@ -306,39 +294,38 @@ def test_show_tells_all_that_is_known_and_what_the_transaction_waits_for(
         ["1", "n3", "follower", "COMMITTING"],
     ]
     assert len(lines) == 9
-    answer = run("txn", "show", UNDER_WAY, "-o", "json").json
+    answer = run("txn", "show", IN_FLIGHT, "-o", "json").json
     assert (answer["decision"], answer["waits_for"], answer["anchor"]) == ("committed", [2], 1)
     assert len(answer["replicas"]) == 6
 
 
-def test_show_and_resolve_of_a_transaction_nobody_knows_exit_with_1(run: Run, busy: AdminCluster) -> None:
-    """Nothing is decided for a name that was mistyped."""
+def test_show_and_resolve_of_unknown_transaction_exit_with_1(run: Run, busy: AdminCluster) -> None:
+    """A mistyped id must not cause a decision to be recorded."""
     for verb in ("show", "resolve"):
         result = run("txn", verb, "1.cc", "-o", "json")
         assert (result.code, result.out, result.error["reason"]) == (1, "", "NOT_FOUND")
     assert not any(node.calls["ResolveTransaction"] for node in busy.nodes.values())
 
 
-def test_resolve_asks_the_leader_of_the_anchor_and_prints_what_it_said(run: Run, busy: AdminCluster) -> None:
-    """What is decided stands; what is not is aborted."""
-    assert run("txn", "resolve", UNDER_WAY).out == "committed\n"
+def test_resolve_asks_anchor_leader_and_prints_outcome(run: Run, busy: AdminCluster) -> None:
+    """An existing decision stands, and an undecided transaction is aborted."""
+    assert run("txn", "resolve", IN_FLIGHT).out == "committed\n"
     assert [node.calls["ResolveTransaction"] for node in busy.nodes.values()] == [0, 1, 0]
-    know(busy, "5.dd", 2, pb.TRANSACTION_STATE_PREPARED)
+    add_transaction(busy, "5.dd", 2, pb.TRANSACTION_STATE_PREPARED)
     assert run("txn", "resolve", "5.dd", "-o", "json").json == {
         "transaction_id": "5.dd",
         "outcome": "aborted",
     }
 
 
-def test_resolve_goes_on_to_another_node_where_the_first_is_silent(run: Run, busy: AdminCluster) -> None:
+def test_resolve_tries_another_node_if_first_is_unavailable(run: Run, busy: AdminCluster) -> None:
     """Any node that knows the transaction can ask its anchor."""
     busy.nodes["n2"].refuses_to_resolve = True
-    assert run("txn", "resolve", UNDER_WAY).out == "committed\n"
+    assert run("txn", "resolve", IN_FLIGHT).out == "committed\n"
 
 
-def test_resolve_that_the_cluster_refuses_is_a_failure(run: Run, busy: AdminCluster) -> None:
-    """No leader of the anchor, no outcome."""
+def test_resolve_exits_with_4_if_all_nodes_are_unavailable(run: Run, busy: AdminCluster) -> None:
     for node in busy.nodes.values():
         node.refuses_to_resolve = True
-    result = run("txn", "resolve", UNDER_WAY)
+    result = run("txn", "resolve", IN_FLIGHT)
     assert (result.code, result.out) == (4, "")

@@ -1,4 +1,4 @@
-"""Why no node answers, with real sockets on which somebody else listens."""
+"""Tests the diagnosis of connection failures, using real sockets served by other protocols."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.support.kvctl_runner import Run
 
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a listener that a busy machine delays from being reported as silent."""
+    """Raise the probe timeout, so that a listener on a busy machine is not reported as unresponsive."""
     monkeypatch.setattr(connection_errors, "PROBE_TIMEOUT_S", 60.0)
 
 
 @contextlib.contextmanager
 def listener(answer: Callable[[socket.socket], None]) -> Iterator[str]:
-    """The address of somebody who takes connections, and does this with each."""
+    """Start a TCP server that calls `answer` for each connection, and yield its address."""
 
     class Handler(socketserver.BaseRequestHandler):
         def handle(self) -> None:
@@ -45,8 +45,8 @@ def listener(answer: Callable[[socket.socket], None]) -> Iterator[str]:
             thread.join()
 
 
-def says(text: bytes) -> Callable[[socket.socket], None]:
-    """Whoever asks gets this."""
+def replies_with(text: bytes) -> Callable[[socket.socket], None]:
+    """Return a connection handler that replies with `text`."""
 
     def answer(connection: socket.socket) -> None:
         connection.recv(1000)
@@ -55,46 +55,45 @@ def says(text: bytes) -> Callable[[socket.socket], None]:
     return answer
 
 
-def shakes_hands(connection: socket.socket) -> None:
-    """A server with TLS; it hangs up on everything else."""
+def speaks_tls(connection: socket.socket) -> None:
+    """Perform a TLS handshake, which fails for a plaintext client."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     trustme.CA().issue_cert("localhost").configure_cert(context)
     with context.wrap_socket(connection, server_side=True) as wrapped:
         wrapped.recv(1)
 
 
-def says_nothing(connection: socket.socket) -> None:
-    """Until the caller has left."""
+def never_replies(connection: socket.socket) -> None:
+    """Read without replying until the client disconnects."""
     while connection.recv(1000):
         pass
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "diagnosis"),
     [
         (
-            says(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"),
+            replies_with(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"),
             connection_errors.METRICS,
         ),
-        (says(b"HTTP/1.0 404 Not Found\r\n\r\n"), connection_errors.HTTP),
-        (says(b"-ERR unknown command\r\n"), connection_errors.STRANGER),
-        (shakes_hands, connection_errors.TLS),
-        (says_nothing, connection_errors.SILENT),
+        (replies_with(b"HTTP/1.0 404 Not Found\r\n\r\n"), connection_errors.HTTP),
+        (replies_with(b"-ERR unknown command\r\n"), connection_errors.STRANGER),
+        (speaks_tls, connection_errors.TLS),
+        (never_replies, connection_errors.SILENT),
     ],
     ids=["metrics", "http", "another protocol", "tls", "silence"],
 )
-def test_address_of_somebody_else_says_who_it_is(
-    answer: Callable[[socket.socket], None], said: str, monkeypatch: pytest.MonkeyPatch
+def test_diagnosis_identifies_other_protocols(
+    answer: Callable[[socket.socket], None], diagnosis: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """None of them is a refused connection."""
-    if said == connection_errors.SILENT:
+    if diagnosis == connection_errors.SILENT:
         monkeypatch.setattr(connection_errors, "PROBE_TIMEOUT_S", 0.05)
     with listener(answer) as address:
-        assert look_at(address) == said
+        assert look_at(address) == diagnosis
 
 
-async def test_address_of_a_node_is_right_on_both_transports(cluster: AdminCluster) -> None:
-    """It speaks HTTP/2, whatever else it answers: what went wrong there is told in gRPC's words."""
+async def test_diagnosis_accepts_http2_servers_of_both_transports(cluster: AdminCluster) -> None:
+    """For an HTTP/2 server, the error keeps gRPC's own message."""
     server = kvwire.server()
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
@@ -107,12 +106,11 @@ async def test_address_of_a_node_is_right_on_both_transports(cluster: AdminClust
     assert nobody_answers([address], "it stops").message == f"cannot reach a node at {address}: it stops"
 
 
-def test_addresses_that_fail_differently_are_told_apart() -> None:
-    """One reason is said once, for all."""
+def test_error_lists_reason_per_address_only_if_reasons_differ() -> None:
     assert nobody_answers(["127.0.0.1:9", "127.0.0.1:7"], "?").message == (
         "cannot reach a node at 127.0.0.1:9, 127.0.0.1:7: connection refused"
     )
-    with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
+    with listener(replies_with(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
         failure = nobody_answers(["127.0.0.1:9", address], "?")
     assert failure.message == (
         f"cannot reach any node: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC"
@@ -120,16 +118,16 @@ def test_addresses_that_fail_differently_are_told_apart() -> None:
     assert "node.listen" in failure.hint
 
 
-def test_bench_at_a_wrong_port_says_so(run: Run) -> None:
-    """Its processes connect by themselves; what they could not do is told in the same words."""
-    with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
+def test_bench_diagnoses_wrong_port(run: Run) -> None:
+    """The benchmark's worker processes open their own connections."""
+    with listener(replies_with(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
         result = run("bench", "-e", address, "--duration", "1s", "--timeout", "1")
     assert (result.code, "it speaks HTTP/1, not gRPC" in result.err) == (4, True)
 
 
-def test_commands_at_an_unknown_host_or_a_wrong_port_say_so(run: Run) -> None:
-    """Those that ask the cluster, and those that use the SDK."""
-    with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
+def test_commands_diagnose_unknown_host_and_wrong_port(run: Run) -> None:
+    """`liveness` calls an admin RPC, and `get` uses the SDK."""
+    with listener(replies_with(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
         for command in (("liveness",), ("get", "key")):
             result = run(*command, "-e", address)
             assert (result.code, "it speaks HTTP/1, not gRPC" in result.err) == (4, True)

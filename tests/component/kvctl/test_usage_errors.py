@@ -1,4 +1,4 @@
-"""Command lines that cannot be understood: one form of error, in words for people and as JSON."""
+"""Tests argument parsing and the format of usage errors, both as text and as JSON."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def test_mistyped_choice_lists_the_valid_ones(run: Run) -> None:
         ("-o", "json"),
     ],
 )
-def test_usage_error_is_json_where_json_is_asked_for(run: Run, arguments: tuple[str, ...]) -> None:
-    """Programs parse one form of error, whoever found it."""
+def test_usage_error_is_json_if_json_is_requested(run: Run, arguments: tuple[str, ...]) -> None:
+    """The format is the same whether the parser or the command detects the error."""
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
     error = json.loads(result.err)["error"]
@@ -40,7 +40,7 @@ def test_usage_error_is_json_where_json_is_asked_for(run: Run, arguments: tuple[
 
 
 def test_no_arguments_show_the_help(run: Run) -> None:
-    """For people, and with the exit code of a usage error."""
+    """The exit code is that of a usage error."""
     for arguments in ((), ("cluster",)):
         result = run(*arguments)
         assert result.code == 2
@@ -57,12 +57,12 @@ def test_no_arguments_show_the_help(run: Run) -> None:
     ],
 )
 def test_wants_json_follows_the_last_output_option(arguments: list[str], expected: bool) -> None:
-    """Behind a double dash an option is an argument."""
+    """After `--`, an option is a positional argument."""
     assert wants_json(arguments) is expected
 
 
-def test_number_with_a_minus_is_a_value(run: Run, cluster: AdminCluster) -> None:
-    """No option begins with a digit, so that nothing is ambiguous; options behind it are still options."""
+def test_negative_number_is_a_value(run: Run, cluster: AdminCluster) -> None:
+    """No option starts with a digit, so this is unambiguous. Options after the number are still parsed."""
     assert run("put", "t", "-5", "-c", "strong").code == 0
     assert run("get", "t").out == "-5\n"
     assert run("cas", "t", "-1.5e3", "--if-revision", "1").code == 0
@@ -71,7 +71,6 @@ def test_number_with_a_minus_is_a_value(run: Run, cluster: AdminCluster) -> None
 
 
 def test_value_that_looks_like_an_option_needs_a_double_dash(run: Run, cluster: AdminCluster) -> None:
-    """Without the double dash, it is an unknown option."""
     result = run("put", "t", "-x")
     assert result.code == 2
     assert "No such option" in result.err
@@ -79,8 +78,7 @@ def test_value_that_looks_like_an_option_needs_a_double_dash(run: Run, cluster: 
     assert run("get", "t").out == "-x\n"
 
 
-def test_words_of_other_stores_are_understood(run: Run, cluster: AdminCluster) -> None:
-    """Fingers know set, ls and rm; help shows one name for each."""
+def test_command_aliases_work_but_are_hidden_from_help(run: Run, cluster: AdminCluster) -> None:
     assert run("set", "k", "v").code == 0
     assert run("ls").out == run("range").out
     assert [run(word, "k").code for word in ("rm", "delete", "del")] == [0, 0, 0]

@@ -1,4 +1,4 @@
-"""Data directories that are new, odd, or somebody else's: taken, or refused with what to do."""
+"""Tests how a node creates, locks and validates its data directory."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can be anoth
 
 @pytest.fixture
 def taken() -> Iterator[Callable[[Path], None]]:
-    """`take`, whose claims end with the test."""
+    """Provide a wrapper of `take` that releases its locks when the test ends."""
     descriptors: list[int] = []
     yield lambda path: descriptors.append(take(path))
     for descriptor in descriptors:
@@ -31,7 +31,7 @@ def taken() -> Iterator[Callable[[Path], None]]:
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A directory that every user may enter."""
+    """Provide a directory that every user can enter."""
     path = Path(tempfile.mkdtemp(prefix="kvnode-test-"))
     path.chmod(0o755)
     yield path
@@ -39,7 +39,7 @@ def open_path() -> Iterator[Path]:
 
 
 def as_nobody(act: Callable[[], object]) -> str:
-    """What `act` returns, or how it fails, when it is done by another user than root."""
+    """Run `act` in a child process as the user `nobody`, and return its result or exception as text."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
@@ -48,39 +48,37 @@ def as_nobody(act: Callable[[], object]) -> str:
             os.setresgid(NOBODY, NOBODY, NOBODY)
             os.setresuid(NOBODY, NOBODY, NOBODY)
             try:
-                said = str(act())
+                output = str(act())
             except Exception as error:
-                said = f"{type(error).__name__}: {error}"
-            os.write(writing, said.encode())
+                output = f"{type(error).__name__}: {error}"
+            os.write(writing, output.encode())
         finally:
             os._exit(0)
     os.close(writing)
     with open(reading, "rb") as file:
-        said = file.read().decode()
+        output = file.read().decode()
     os.waitpid(child, 0)
-    return said
+    return output
 
 
-def test_directory_that_is_missing_is_created_for_its_user_alone(
+def test_missing_directory_is_created_private_with_format_file(
     tmp_path: Path, taken: Callable[[Path], None]
 ) -> None:
-    """With those above it; nobody else may look into it; it says its format."""
     path = tmp_path / "above" / "n1"
     taken(path)
     assert stat.S_IMODE(path.stat().st_mode) & 0o077 == 0
     assert sorted(entry.name for entry in path.iterdir()) == ["FORMAT"]
 
 
-def test_directory_that_is_new_is_synced_from_above(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each new directory's entry is made durable in the one above it: else a power failure takes everything along."""
+def test_parents_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power failure could lose a directory entry and all data below it."""
     synced: list[str] = []
     monkeypatch.setattr(directory, "sync_entries", synced.append)
     os.close(take(tmp_path / "a" / "b" / "n1"))
     assert synced == [str(tmp_path), str(tmp_path / "a"), str(tmp_path / "a" / "b")]
 
 
-def test_directory_taken_twice_is_refused(tmp_path: Path, taken: Callable[[Path], None]) -> None:
-    """While one holds it another may not; afterwards it may, and finds the directory's format."""
+def test_locked_directory_is_rejected_until_released(tmp_path: Path, taken: Callable[[Path], None]) -> None:
     descriptor = take(tmp_path / "n1")
     with pytest.raises(OSError, match="in use by another process"):
         take(tmp_path / "n1")
@@ -88,10 +86,9 @@ def test_directory_taken_twice_is_refused(tmp_path: Path, taken: Callable[[Path]
     taken(tmp_path / "n1")
 
 
-def test_directory_of_an_unknown_format_is_given_back_untouched(
+def test_directory_of_unknown_format_is_left_unchanged_and_unlocked(
     tmp_path: Path, taken: Callable[[Path], None]
 ) -> None:
-    """The refusal leaves the directory free for the release that can read it."""
     (tmp_path / "FORMAT").write_text("kvnode data format 9\n")
     with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
         take(tmp_path)
@@ -100,10 +97,8 @@ def test_directory_of_an_unknown_format_is_given_back_untouched(
     taken(tmp_path)
 
 
-def test_directory_with_things_of_others_beside_is_taken(
-    tmp_path: Path, taken: Callable[[Path], None]
-) -> None:
-    """`lost+found` of a file system of its own is not an obstacle."""
+def test_directory_with_unrelated_entries_is_accepted(tmp_path: Path, taken: Callable[[Path], None]) -> None:
+    """The root of a dedicated file system contains `lost+found`."""
     (tmp_path / "lost+found").mkdir(mode=0)
     taken(tmp_path)
 
@@ -129,16 +124,16 @@ def _socket(path: Path) -> None:
     ],
     ids=["file", "dangling link"],
 )
-def test_directory_that_is_none_is_refused(tmp_path: Path, make: Callable[[Path], None], words: str) -> None:
-    """What is there instead is named, and left alone."""
+def test_path_that_is_not_a_directory_is_rejected(
+    tmp_path: Path, make: Callable[[Path], None], words: str
+) -> None:
     make(tmp_path / "n1")
     with pytest.raises(UnusableDirectory, match=f"the data directory {tmp_path}/n1 {words}"):
         take(tmp_path / "n1")
     assert os.path.lexists(tmp_path / "n1")
 
 
-def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
-    """It cannot be created: the message has the reason and the whole path."""
+def test_directory_below_a_file_is_rejected(tmp_path: Path) -> None:
     _file(tmp_path / "f")
     with pytest.raises(
         UnusableDirectory, match=rf"cannot create the data directory {tmp_path}/f/n1: .*Not a directory"
@@ -158,10 +153,10 @@ def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
         ("snapshot-3", _socket, "is not a regular file"),
     ],
 )
-def test_file_in_the_way_is_refused_by_its_name(
+def test_entry_of_wrong_file_type_is_rejected_by_name(
     tmp_path: Path, name: str, make: Callable[[Path], None], words: str
 ) -> None:
-    """Where a node's own file should be is something else: that is said, nothing is opened, and nothing is made beside it."""
+    """Nothing is created in the directory."""
     make(tmp_path / name)
     with pytest.raises(
         UnusableDirectory, match=f"{tmp_path}/{name} {words}, but kvnode needs one with that name: move it"
@@ -171,8 +166,8 @@ def test_file_in_the_way_is_refused_by_its_name(
 
 
 @root_only
-def test_directory_of_another_user_is_refused_to_root(tmp_path: Path) -> None:
-    """Root could use it, and would leave files that its owner cannot use."""
+def test_root_cannot_use_directory_of_another_user(tmp_path: Path) -> None:
+    """Root would create files that the owner cannot use."""
     os.chown(tmp_path, NOBODY, NOBODY)
     with pytest.raises(
         UnusableDirectory,
@@ -183,20 +178,19 @@ def test_directory_of_another_user_is_refused_to_root(tmp_path: Path) -> None:
 
 
 @root_only
-def test_directory_that_may_not_be_written_is_refused(open_path: Path) -> None:
-    """The owner, the user who tried, and both ways out are named."""
+def test_unwritable_directory_is_rejected(open_path: Path) -> None:
+    """The error names the owner, the current user and both remedies."""
     path = open_path / "n1"
     path.mkdir(mode=0o755)
-    said = as_nobody(lambda: take(path))
-    assert said == (
-        f"UnusableDirectory: the data directory {path} belongs to root and is not writable by nobody: run kvnode as root, or "
-        f"as root: chown -R nobody {path}"
+    output = as_nobody(lambda: take(path))
+    assert output == (
+        f"UnusableDirectory: the data directory {path} belongs to root and is not writable by nobody: "
+        f"run kvnode as root, or as root: chown -R nobody {path}"
     )
 
 
 @root_only
-def test_directory_behind_a_closed_one_is_refused(open_path: Path) -> None:
-    """It is there and its user's own, but that user cannot get to it."""
+def test_directory_with_inaccessible_parent_is_rejected(open_path: Path) -> None:
     path = open_path / "closed" / "n1"
     path.mkdir(parents=True)
     os.chown(path, NOBODY, NOBODY)
@@ -208,10 +202,9 @@ def test_directory_behind_a_closed_one_is_refused(open_path: Path) -> None:
 
 
 @root_only
-def test_directory_that_may_not_be_created_is_refused(open_path: Path) -> None:
-    """The command that makes it is part of the message."""
-    said = as_nobody(lambda: take(open_path / "n1"))
-    assert said == (
+def test_uncreatable_directory_error_includes_install_command(open_path: Path) -> None:
+    output = as_nobody(lambda: take(open_path / "n1"))
+    assert output == (
         f"UnusableDirectory: cannot create the data directory {open_path}/n1: {open_path}/n1: Permission "
         f"denied: as root: install -d -o nobody -m 700 {open_path}/n1"
     )
@@ -219,24 +212,23 @@ def test_directory_that_may_not_be_created_is_refused(open_path: Path) -> None:
 
 @root_only
 @pytest.mark.parametrize("name", ["log-0000000000000001", "store/data.mdb"])
-def test_file_of_another_user_is_refused_by_its_name(open_path: Path, name: str) -> None:
-    """Someone ran the node as root once: the file that is left of that is named, and how to give it back."""
+def test_file_of_another_user_is_rejected_by_name(open_path: Path, name: str) -> None:
+    """Such a file is left behind if the node was once run as root."""
     path = open_path / "n1"
     (path / "store").mkdir(parents=True)
     (path / name).write_text("x")
     (path / name).chmod(0o640)
     for one in (path, path / "store"):
         os.chown(one, NOBODY, NOBODY)
-    said = as_nobody(lambda: take(path))
+    output = as_nobody(lambda: take(path))
     assert (
         f"{path}/{name} belongs to root and is not writable by nobody: as root: chown -R nobody {path}"
-        in said
+        in output
     )
 
 
 @root_only
-def test_directory_of_the_service_is_taken_by_the_service(open_path: Path) -> None:
-    """The check refuses nobody who is in the right place; a group's directory that the user may write is fine, too."""
+def test_own_or_group_writable_directory_is_accepted(open_path: Path) -> None:
     own = open_path / "n1"
     shared = open_path / "n2"
     for path in (own, shared):

@@ -1,4 +1,4 @@
-"""The store on a small tmpfs that fills up."""
+"""Tests the store on a small tmpfs that fills up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`kvctl cert` respects the chain and the lifetime of the authority that it signs with."""
+"""Tests that `kvctl cert` respects the chain and the lifetime of the CA that it signs with."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def issuer_file(directory: Path, authority: Issued, root: Issued = ROOT) -> Path
 
 
 def cert(run: Run, *arguments: object) -> Any:
-    """Run `kvctl cert`, and return its answer."""
+    """Run `kvctl cert` and return its JSON output."""
     done = run("cert", *map(str, arguments), "-o", "json")
     assert done.code == 0, done.err
     return done.json
@@ -35,13 +35,13 @@ def cert(run: Run, *arguments: object) -> Any:
 
 @pytest.mark.parametrize("key_type", ["ECDSA P-256", "RSA-2048", "Ed25519"])
 def test_kvctl_issues_with_an_intermediate(key_type: str, run: Run, tmp_path: Path) -> None:
-    """tls.crt has the chain, ca.crt has only the intermediate, and the configuration requires the trust domain."""
+    """tls.crt has the chain, ca.crt has only the intermediate, and the config requires the trust domain."""
     own = Issued("orders", ROOT, key_type, ends=900 * DAY, is_intermediate=True)
-    place = tmp_path / "orders"
+    directory = tmp_path / "orders"
     made = cert(
         run,
         "new",
-        place,
+        directory,
         "n1=127.0.0.1:7401",
         "--issuer",
         issuer_file(tmp_path, own),
@@ -49,29 +49,29 @@ def test_kvctl_issues_with_an_intermediate(key_type: str, run: Run, tmp_path: Pa
         "orders",
     )
     assert made["shortened"] == []
-    assert (place / "n1/ca.crt").read_bytes() == own.pem
-    assert read_certificates((place / "n1/tls.crt").read_bytes())[1:] == read_certificates(own.pem)
-    assert Tls(Config.load(place / "n1.toml", {}, {}, "local")).for_peers.trust_domain == "orders"
+    assert (directory / "n1/ca.crt").read_bytes() == own.pem
+    assert read_certificates((directory / "n1/tls.crt").read_bytes())[1:] == read_certificates(own.pem)
+    assert Tls(Config.load(directory / "n1.toml", {}, {}, "local")).for_peers.trust_domain == "orders"
 
 
-def test_kvctl_says_when_the_chain_shortens_a_certificate(run: Run, tmp_path: Path) -> None:
-    """The root ends first here. The list then reports the certificate, although it is new."""
+def test_kvctl_reports_certificate_shortened_by_its_chain(run: Run, tmp_path: Path) -> None:
+    """The root expires in ten days, so even a new certificate is listed with a warning."""
     root = Issued("root", begins=-900 * DAY, ends=10 * DAY)
-    place = tmp_path / "orders"
+    directory = tmp_path / "orders"
     CertificateAuthority.create(
-        place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root)
+        directory, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root)
     )
-    assert cert(run, "user", place, "alice", "--days", 1)["shortened"] == []
-    renewed = cert(run, "renew", place, "admin")
+    assert cert(run, "user", directory, "alice", "--days", 1)["shortened"] == []
+    renewed = cert(run, "renew", directory, "admin")
     assert renewed["shortened"] == ["admin"]
     assert [(one["days_left"], one["state"]) for one in renewed["certificates"]] == [(9, "warning")]
     assert (
-        CertificateAuthority(place).issued["admin"].parsed.not_valid_after_utc
+        CertificateAuthority(directory).issued["admin"].parsed.not_valid_after_utc
         == root.certificate.not_valid_after_utc
     )
 
 
-def test_expired_authority_issues_nothing_and_can_be_replaced(run: Run, tmp_path: Path) -> None:
+def test_expired_ca_issues_nothing_and_can_be_replaced(run: Run, tmp_path: Path) -> None:
     """The replacement is an intermediate too."""
     authority = CertificateAuthority.create(tmp_path / "orders")
     authority.issue("node", "n1")
@@ -90,8 +90,7 @@ def test_expired_authority_issues_nothing_and_can_be_replaced(run: Run, tmp_path
     assert diagnosis(authority.directory / "n1") == ""
 
 
-def test_file_that_is_no_authority_is_refused(tmp_path: Path) -> None:
-    """Nothing is written."""
+def test_issuer_file_without_valid_ca_is_rejected(tmp_path: Path) -> None:
     user = Issued("admin", ROOT)
     for text, words in (
         (ROOT.pem, "no PEM private key"),
@@ -104,8 +103,8 @@ def test_file_that_is_no_authority_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "orders").exists()
 
 
-def test_nodes_are_staggered_by_a_share_and_a_rotation_keeps_the_validity(tmp_path: Path) -> None:
-    """One-day certificates end about half an hour apart."""
+def test_node_expiries_are_staggered_and_rotation_keeps_validity(tmp_path: Path) -> None:
+    """One-day certificates expire about half an hour apart."""
     authority = CertificateAuthority.create(tmp_path / "orders")
     for name in ("n1", "n2"):
         authority.issue("node", name, days=1)

@@ -1,4 +1,4 @@
-"""`kvctl cert` leaves what it found when it cannot write all its files."""
+"""Tests that `kvctl cert` changes nothing if it cannot write all its files."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_failed_renewal_keeps_the_old_key_and_certificate(
 
 
 def test_failed_creation_can_be_repeated(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A partly written directory would be refused as one that exists."""
+    """A partly written directory would be rejected because it already exists."""
     words = ("cert", "new", str(tmp_path / "orders"), "n1=127.0.0.1:7401")
     with monkeypatch.context() as full:
         fill_disk(full, 2)

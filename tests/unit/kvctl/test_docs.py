@@ -1,4 +1,4 @@
-"""What the documentation tells to type exists: every command and every option."""
+"""Checks that every kvctl command and option used in the documentation exists."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from tests.support.kvctl_runner import PROGRAM
 from tests.support.source_files import ROOT
 
 COMMAND_LINE = re.compile(r"^(?: {4}|)(?:\$ )?(kvctl .*)$", re.MULTILINE)
-"""Of a block of code; text has none at the beginning of a line."""
+"""Matches a kvctl command line in a code block. Prose never starts a line with "kvctl"."""
 END = re.compile(r"\s(?:#|[|<>&;]).*$")
-"""Of the command: a remark, or another program."""
+"""Matches what follows the command: a comment, a redirection or another program."""
 
 
-def typed(page: Path) -> Iterator[list[str]]:
-    """The arguments of each command line in a page's blocks of code."""
+def command_lines(page: Path) -> Iterator[list[str]]:
+    """Yield the arguments of each kvctl command line in the page's code blocks."""
     for match in COMMAND_LINE.finditer(page.read_text()):
         try:
             words = shlex.split(END.sub("", match[1]))
         except ValueError:
-            continue  # goes on in the next line
+            continue  # The command continues on the next line.
         yield words[1:]
 
 
 def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
-    """As the program would, without doing anything. Raises the parser's errors."""
+    """Parse the arguments without running the command, and raise the parser's errors."""
     context = typer.Context(command, parent=parent)
     if isinstance(command, Command):
         arguments = command.escape_negative_numbers(arguments)
@@ -42,13 +42,14 @@ def parse(command: Any, arguments: list[str], parent: Any = None) -> None:
         parse(below, after, context)
 
 
-PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if any(typed(page))]
+PAGES = [
+    page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if any(command_lines(page))
+]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_command_lines_of_the_documentation_are_understood(page: Path) -> None:
-    """A renamed option is renamed where people read of it."""
-    for arguments in typed(page):
+def test_documented_command_lines_parse(page: Path) -> None:
+    for arguments in command_lines(page):
         if "..." not in arguments and not any(word.isupper() for word in arguments[:1]):
             try:
                 parse(PROGRAM, arguments)
@@ -58,8 +59,7 @@ def test_command_lines_of_the_documentation_are_understood(page: Path) -> None:
                 )
 
 
-def test_command_lines_of_the_documentation_are_found() -> None:
-    """The page of the command line has more than a hundred, and an option that does not exist is noticed."""
-    assert len(list(typed(ROOT / "docs" / "cli.md"))) > 100
+def test_check_finds_command_lines_and_detects_unknown_options() -> None:
+    assert len(list(command_lines(ROOT / "docs" / "cli.md"))) > 100
     with pytest.raises(Exception, match="--no-such"):
         parse(PROGRAM, ["cluster", "up", "--no-such"])

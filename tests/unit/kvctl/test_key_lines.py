@@ -1,4 +1,4 @@
-"""The lines of `kvctl export` and `kvctl import`: what they mean, and which mean nothing."""
+"""Tests the JSON Lines format of `kvctl export` and `kvctl import`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, InvalidLine, Lines, decoded
 
 
 @given(st.binary(), st.one_of(st.binary(), st.text().map(str.encode)))
-def test_any_key_and_value_come_back_from_their_line(key: bytes, value: bytes) -> None:
-    """Bit by bit; and a line is one line of ASCII, whatever is in it."""
+def test_any_key_and_value_round_trip(key: bytes, value: bytes) -> None:
+    """The encoding is always a single line of ASCII."""
     line = encoded(key, value)
     assert decoded(line) == (key, value, None)
     assert decoded(encoded(key, value, 1.5)).ttl == 1.5
@@ -32,8 +32,8 @@ def test_any_key_and_value_come_back_from_their_line(key: bytes, value: bytes) -
         (b'{"key": "a", "json": "text"}', (b"a", b'"text"')),
     ],
 )
-def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[bytes, bytes]) -> None:
-    """In any order, with any blanks, and with JSON as the value."""
+def test_lines_written_by_other_programs_are_decoded(line: bytes, item: tuple[bytes, bytes]) -> None:
+    """Field order and whitespace do not matter, and the value may be a JSON document."""
     assert decoded(line) == (*item, None)
 
 
@@ -66,15 +66,14 @@ def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[byt
     ],
     ids=lambda value: value[:40] if isinstance(value, str) else "",
 )
-def test_line_that_can_be_taken_for_several_things_is_taken_for_none(line: bytes, message: str) -> None:
-    """Nothing is guessed, and nothing that is there is left out."""
+def test_invalid_or_ambiguous_line_is_rejected(line: bytes, message: str) -> None:
     with pytest.raises(InvalidLine) as wrong:
         decoded(line)
     assert message in str(wrong.value)
 
 
-def test_lines_are_numbered_as_editors_number_them() -> None:
-    """Empty ones and those that were skipped count; the last one needs no end."""
+def test_line_numbers_include_blank_and_skipped_lines() -> None:
+    """The last line needs no newline."""
     lines = Lines(io.BytesIO(b'wrong\n\n{"key":"a","value":"1"}\n \r\n{"key":"b","value":"2"}'))
     lines.skip(1)
     assert list(lines) == [(b"a", b"1", None), (b"b", b"2", None)]
@@ -82,8 +81,8 @@ def test_lines_are_numbered_as_editors_number_them() -> None:
     assert (lines.settled, lines.number) == (1, 5)
 
 
-def test_line_without_an_end_does_not_fill_the_memory() -> None:
-    """It is given up where no key and value can be so long; and can be skipped."""
+def test_overlong_line_is_rejected_without_reading_all_of_it() -> None:
+    """Such a line can still be skipped."""
     endless = b'{"key":"a","value":"' + b" " * 2 * LINE_SIZE_BYTES_MAX
     file = io.BytesIO(endless + b'\n{"key":"b","value":"2"}')
     with pytest.raises(InvalidLine, match=r"is longer than 8.0 MiB"):

@@ -1,4 +1,4 @@
-"""Moments on the command line."""
+"""Tests the parsing of time arguments such as `--since`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ NOW = datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp()
 
 
 @pytest.fixture
-def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """A machine whose clock shows another time than UTC."""
+def non_utc_zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Set the local time zone to UTC+9."""
     monkeypatch.setenv("TZ", "Asia/Tokyo-9")
     time.tzset()
     yield
@@ -29,20 +29,18 @@ def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ("text", "seconds_ago"),
     [("90s", 90), ("15m", 900), ("15min", 900), ("1.5h", 5400), ("2d", 172_800), ("500ms", 0.5)],
 )
-def test_moment_takes_spans_of_time(text: str, seconds_ago: float) -> None:
-    """Before now."""
+def test_duration_is_relative_to_now(text: str, seconds_ago: float) -> None:
     assert moment_ms("--since", text, NOW) == int((NOW - seconds_ago) * 1000)
 
 
-def test_moment_without_a_zone_is_utc_for_all_commands(far_east: None) -> None:
-    """As the times that kvctl shows, which people copy."""
+def test_time_without_zone_is_utc(non_utc_zone: None) -> None:
+    """Users copy times from kvctl's output, which is in UTC."""
     assert moment_ms("--since", "2026-03-01T10:00:00+01:00", NOW) == (NOW - 3 * 3600) * 1000
     assert moment_ms("--since", "2026-03-01T10:00", NOW) == (NOW - 2 * 3600) * 1000
     assert filter_of(since="2026-03-01T12:00:00").parameters == [int(NOW) * 10**9]
 
 
-def test_moment_that_is_none_is_refused_with_examples() -> None:
-    """They name the option."""
+def test_invalid_time_is_rejected_with_examples() -> None:
     with pytest.raises(CliError, match="yesterday") as raised:
         moment_ms("--to", "yesterday", NOW)
     assert "--to 15m" in raised.value.hint

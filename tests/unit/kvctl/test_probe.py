@@ -1,4 +1,4 @@
-"""When a cluster serves, and when a node has caught up: decided from the nodes' own answers."""
+"""Tests how kvctl decides that a cluster is ready and that a node has caught up."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvctl.remote.probe import missing_to_serve, shards_behind
 
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:
-    """A shard map with these leaders."""
+    """Return a topology with these shard leaders."""
     shards = [
         cluster_pb2.ShardPlacement(shard=shard, leader=leader, replicas=replicas)
         for shard, leader in enumerate(leaders)
@@ -28,21 +28,20 @@ def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2
         ({}, ["n1 does not respond", "n2 does not respond"]),
     ],
 )
-def test_cluster_serves_when_every_node_answers_and_all_know_the_same_leaders(
+def test_cluster_is_ready_if_all_nodes_respond_and_agree_on_leaders(
     views: dict[str, cluster_pb2.TopologyResponse], missing: list[str]
 ) -> None:
-    """What is missing is said in words."""
     assert missing_to_serve(["n1", "n2"], views, 2) == missing
 
 
-def test_node_without_a_replica_has_no_say_in_who_leads() -> None:
-    """In a cluster larger than the replication factor some nodes only guess a shard's leader."""
+def test_leader_view_of_node_without_replica_is_ignored() -> None:
+    """In a cluster larger than the replication factor, some nodes only guess a shard's leader."""
     views = {"n1": view("n1"), "n2": view("n1"), "n3": view("n2")}
     assert missing_to_serve(["n1", "n2", "n3"], views, 1) == []
 
 
 def status(name: str, **applied: int) -> cluster_pb2.StatusResponse:
-    """A node that has applied so much of shard 0 and 1; n1 leads shard 0, n2 shard 1."""
+    """Return a status with the applied indexes `s0` and `s1`. n1 leads shard 0, and n2 leads shard 1."""
     shards = [
         cluster_pb2.ShardStatus(
             shard=shard, leader=leader, applied_index=applied[f"s{shard}"], role=kv_pb2.ROLE_FOLLOWER
@@ -52,8 +51,8 @@ def status(name: str, **applied: int) -> cluster_pb2.StatusResponse:
     return cluster_pb2.StatusResponse(node=cluster_pb2.Member(name=name), shards=shards)
 
 
-def test_node_is_behind_where_its_leader_has_applied_more() -> None:
-    """Only what a shard's own leader says counts; a shard whose leader says nothing counts as behind."""
+def test_node_lags_if_leader_has_applied_more() -> None:
+    """A shard whose leader did not respond counts as lagging."""
     leaders = {"n1": status("n1", s0=10, s1=3), "n2": status("n2", s0=8, s1=7)}
     assert shards_behind("n3", leaders | {"n3": status("n3", s0=9, s1=7)}) == [0]
     assert shards_behind("n3", leaders | {"n3": status("n3", s0=10, s1=8)}) == []

@@ -1,4 +1,4 @@
-"""How tables fit a terminal, and what is never done to them."""
+"""Tests how tables are laid out for terminals and pipes."""
 
 from __future__ import annotations
 
@@ -15,31 +15,29 @@ EVENTS = Table(
 )
 
 
-def test_table_without_a_terminal_is_whole() -> None:
-    """Programs get a line a row, with two blanks or more between its cells."""
+def test_table_without_terminal_is_not_wrapped_or_truncated() -> None:
+    """Each row is one line, with at least two spaces between cells."""
     lines, was_cut = layout(EVENTS)
     assert re.split("  +", lines[1]) == ["2026-12-18T23:56:37.123Z", "n2", WHY, "12"]
     assert (len(lines), was_cut) == (2, False)
 
 
-def test_prose_goes_on_below_itself_where_the_terminal_is_narrow() -> None:
-    """No word is broken, nothing is lost, and short cells stay in one piece."""
+def test_prose_wraps_within_its_column_on_narrow_terminal() -> None:
     lines, was_cut = layout(EVENTS, 72)
     assert max(map(cell_len, lines)) <= 72
     assert " ".join(line[32:60].strip() for line in lines[1:]) == WHY
     assert (lines[1].startswith("2026-12-18T23:56:37.123Z  n2  "), was_cut) == (True, False)
 
 
-def test_long_title_is_wrapped_as_prose_is() -> None:
-    """And in a pipe it is one line."""
+def test_long_title_wraps_only_on_terminal() -> None:
     table = Table(["node"], [["n1"]], title=f"As they say: {WHY}")
     assert layout(table).lines[0] == table.title
     lines, _ = layout(table, 50)
     assert (" ".join(lines[:2]), max(map(len, lines)) <= 50) == (table.title, True)
 
 
-def test_data_are_cut_to_a_line_where_the_terminal_is_narrow() -> None:
-    """However long a value is, a key has one row, as wide as the terminal; wide characters count twice."""
+def test_data_is_truncated_to_one_line_on_narrow_terminal() -> None:
+    """Wide characters count as two cells."""
     table = Table(
         ["key", "value", "revision"],
         [["k", "漢字 " * 500, 7], ["l" * 500, "v", 8]],
@@ -52,22 +50,20 @@ def test_data_are_cut_to_a_line_where_the_terminal_is_narrow() -> None:
     assert lines[2].endswith(" 8")
 
 
-def test_everything_that_is_asked_for_is_shown() -> None:
-    """-o wide has the columns that others do without, and cuts nothing."""
+def test_wide_output_shows_all_columns_untruncated() -> None:
     table = Table(["node", "last heard", "uid"], [["n1", "1 ms", "a" * 90]], wide="last heard uid")
     assert layout(table, 80).lines == ["NODE", "n1"]
     assert layout(table, 80, everything=True).lines[1] == f"n1    1 ms        {'a' * 90}"
 
 
 def test_long_value_does_not_widen_the_other_rows() -> None:
-    """A megabyte in one row is not a megabyte of blanks in each."""
     lines, _ = layout(Table(["value", "revision"], [["v" * 100_000, 1], ["w", 2]]))
     assert len(lines[2]) < 100
 
 
 @pytest.mark.parametrize("width", [0, 1, 40])
-def test_columns_of_numbers_go_on_below_the_table(width: int) -> None:
-    """They are never cut; each block says again whose rows they are."""
+def test_numeric_columns_continue_in_blocks_below(width: int) -> None:
+    """Numbers are never truncated, and each block repeats the first column."""
     headers = ["metric", *(f"n{number}" for number in range(1, 10))]
     table = Table(
         headers, [["memory", *["64.4 MiB"] * 9]], right=" ".join(headers[1:]), names=" ".join(headers[1:])
@@ -78,8 +74,8 @@ def test_columns_of_numbers_go_on_below_the_table(width: int) -> None:
     assert (" ".join(lines).count("64.4 MiB"), was_cut) == (9, False)
 
 
-def test_keys_that_are_cut_can_still_be_told_apart() -> None:
-    """Values give way before their keys, and keys keep their ends."""
+def test_truncated_keys_stay_distinguishable() -> None:
+    """Values are truncated before keys, and keys keep their ends."""
     rows = [[f"a/rather/long/prefix/of/keys/for/tests/{number:08}", "v" * 500, 1] for number in (1, 2)]
     lines, _ = layout(Table(["key", "value", "revision"], rows, right="revision", data="key value"), 60)
     assert [line.split()[0][-8:] for line in lines[1:]] == ["00000001", "00000002"]

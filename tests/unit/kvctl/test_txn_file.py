@@ -1,4 +1,4 @@
-"""The file of `kvctl txn run`: what it means, and what is said about a line that means nothing."""
+"""Tests the parser of the transaction files that `kvctl txn run` reads."""
 
 from __future__ import annotations
 
@@ -33,20 +33,19 @@ else  range user/ limit 10 keys-only
 
 
 def parse(text: str) -> Transaction:
-    """With keys and values as text."""
+    """Parse `text` with the text encoding."""
     return parse_transaction(text, Encoding.TEXT)
 
 
 def failure_of(text: str, encoding: Encoding = Encoding.TEXT) -> CliError:
-    """What is said about a file that means nothing."""
+    """Assert that parsing `text` fails with a usage error, and return the error."""
     with pytest.raises(CliError) as failed:
         parse_transaction(text, encoding)
     assert failed.value.code is ExitCode.USAGE
     return failed.value
 
 
-def test_file_with_every_kind_of_line_means_what_it_says() -> None:
-    """Comparisons, and the operations of both branches, in the order of the lines."""
+def test_every_kind_of_line_is_parsed() -> None:
     assert parse(EXAMPLE) == Transaction(
         [
             Comparison("value", b"stock/1", "=", b"3"),
@@ -68,7 +67,6 @@ def test_file_with_every_kind_of_line_means_what_it_says() -> None:
 
 @pytest.mark.parametrize("operator", ["=", "!=", "<", ">"])
 def test_operator_of_value_and_revision_is_kept(operator: str) -> None:
-    """The four that the cluster knows."""
     transaction = parse(f"if value k {operator} v\nif revision k {operator} 0")
     assert transaction.comparisons == [
         Comparison("value", b"k", operator, b"v"),
@@ -93,17 +91,15 @@ def test_operator_of_value_and_revision_is_kept(operator: str) -> None:
     ],
 )
 def test_word_is_quoted_as_in_a_shell(word: str, key: bytes) -> None:
-    """Quotes and backslashes as everybody knows them; `#` comments only where a word begins; only ASCII blanks split."""
+    """`#` starts a comment only at the start of a word, and only ASCII whitespace separates words."""
     assert parse(f"then get {word} # comment").then == [Operation("get", key)]
 
 
 def test_empty_word_in_quotes_is_a_value() -> None:
-    """Quotes make a word of nothing."""
     assert parse("if value k = ''").comparisons == [Comparison("value", b"k", "=", b"")]
 
 
-def test_lines_from_elsewhere_parse_as_well() -> None:
-    """A byte order mark, ends of lines as Windows has them, tabs, and no newline at the end."""
+def test_bom_crlf_tabs_and_missing_final_newline_are_accepted() -> None:
     assert parse("\ufeff\tif exists a\r\n  then\tget b\r\n\r\nelse get c").otherwise == [
         Operation("get", b"c")
     ]
@@ -114,8 +110,8 @@ def test_lines_from_elsewhere_parse_as_well() -> None:
     [(Encoding.HEX, "00ff", "c0ffee"), (Encoding.BASE64, "AP8=", "wP/u")],
     ids=["hex", "base64"],
 )
-def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: str, value: str) -> None:
-    """Numbers and words of the format stay what they are."""
+def test_keys_and_values_use_requested_encoding(encoding: Encoding, key: str, value: str) -> None:
+    """Numbers and keywords are not encoded."""
     text = (
         f"if value {key} = {value}\nif revision {key} = 12\nthen put {key} {value}\nelse range {key} limit 5"
     )
@@ -170,32 +166,27 @@ def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: 
         ("then put k v\\", "ends with a backslash", "line continuation"),
     ],
 )
-def test_line_that_means_nothing_is_named_with_what_would_be_right(
-    line: str, message: str, hint: str
-) -> None:
-    """The number of the line, what is wrong, and the form it should have."""
+def test_invalid_line_error_has_line_number_and_expected_form(line: str, message: str, hint: str) -> None:
     failure = failure_of(f"# one\nthen get k\n{line}\n")
     assert failure.message.startswith("line 3: ")
     assert message in failure.message
     assert hint in failure.hint
 
 
-def test_bytes_that_do_not_decode_are_named_with_their_line() -> None:
-    """As for arguments: what is wrong, and what was expected."""
+def test_undecodable_value_error_has_line_number() -> None:
     failure = failure_of("then put 00 xyz", Encoding.HEX)
     assert failure.message == "line 1: VALUE is not valid hex: 'xyz'; expected pairs of 0-9 and a-f"
 
 
-def test_branch_that_writes_a_key_twice_is_refused_with_both_lines() -> None:
-    """The cluster would refuse it without knowing the lines. Two branches may write the same key, and one may read it."""
+def test_duplicate_write_in_branch_is_rejected_with_both_lines() -> None:
+    """The cluster's own error would lack the line numbers. Different branches may write the same key."""
     failure = failure_of("then put k v\nelse put k w\nthen increment k")
     assert failure.message == "line 3: this branch writes key 'k' twice, first in line 1"
     assert len(parse("then put k v\nthen get k\nelse delete k").then) == 2
 
 
 @pytest.mark.parametrize("text", ["", "\n\n", "# nothing\n"])
-def test_file_without_a_line_is_refused(text: str) -> None:
-    """Nothing to do is a mistake, not a success."""
+def test_empty_file_is_rejected(text: str) -> None:
     assert failure_of(text).message == "the transaction is empty"
 
 
@@ -222,15 +213,13 @@ WORDS = st.sampled_from(
     st.one_of(st.text(), st.lists(WORDS).map(" ".join), st.lists(WORDS).map("".join)),
     st.sampled_from(Encoding),
 )
-def test_any_text_parses_or_is_a_usage_failure(text: str, encoding: Encoding) -> None:
-    """Nothing that can be in a file breaks kvctl."""
+def test_any_text_parses_or_raises_cli_error(text: str, encoding: Encoding) -> None:
     with contextlib.suppress(CliError):
         assert parse_transaction(text, encoding) != Transaction()
 
 
 @given(st.lists(st.text(alphabet="a b'\"\\#\t$", min_size=1), min_size=1))
-def test_words_are_what_the_shell_rules_of_python_say(words: list[str]) -> None:
-    """Whatever `shlex` quotes is read back; and what it reads, of a line without comments, is read alike."""
+def test_word_splitting_agrees_with_shlex(words: list[str]) -> None:
     for word in words:
         assert parse(f"then put k {shlex.quote(word)}").then[0].value == word.encode()
     line = " ".join(words).replace("#", "")
@@ -244,7 +233,7 @@ def test_words_are_what_the_shell_rules_of_python_say(words: list[str]) -> None:
 
 @pytest.mark.parametrize("form", ["{}", "'{}'", '"{}"', "{}'"])
 def test_large_value_is_not_parsed_character_by_character(form: str) -> None:
-    """A value of a mebibyte takes few interpreter steps, whether it is quoted or not."""
+    """A value of 1 MiB takes few interpreter steps, whether it is quoted or not."""
     value = "v" * (1 << 20)
 
     def read() -> None:
@@ -265,5 +254,5 @@ def test_large_value_is_not_parsed_character_by_character(form: str) -> None:
     ],
 )
 def test_keep_ttl_is_an_option_only_after_the_key_and_the_value(line: str, expected: Operation) -> None:
-    """A key or a value may be that word."""
+    """A key or a value may itself be "keep-ttl"."""
     assert parse(f"then {line}").then == [expected]

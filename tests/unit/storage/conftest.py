@@ -1,4 +1,4 @@
-"""Every test of the storage layer that can runs over the real disk and over the simulated one: the fake is verified."""
+"""Fixtures that run storage tests on both the real and the simulated disk, which verifies the simulation."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ SEGMENT_SIZE_BYTES = 16 * 1024
 
 
 class Machine:
-    """A disk that a test can damage, fill, and open again as after a restart of the process."""
+    """A disk that a test can corrupt, fill, and reopen as after a process restart."""
 
     disk: Disk
 
     def restart(self) -> Disk:
-        """Stop using the disk and open it again; the page cache survives."""
+        """Close and reopen the disk. The page cache survives."""
         raise NotImplementedError
 
     def limit(self, size_bytes: int) -> None:
-        """Let all files together take at most that much, from the next restart on at the latest."""
+        """Limit the total size of all files. The limit applies from the next restart at the latest."""
         raise NotImplementedError
 
     def flip_bit(self, name: str, bit: int) -> None:
@@ -38,11 +38,11 @@ class Machine:
         raise NotImplementedError
 
     def content(self) -> dict[str, bytes]:
-        """Return all files."""
+        """Return the content of each file, by name."""
         return {name: self.disk.read(name) for name in self.disk.names()}
 
     def recovered(self) -> tuple[Wal, list[Record]]:
-        """Restart, and recover the log."""
+        """Restart, and return the WAL with its recovered records."""
         log = Wal(self.restart(), SEGMENT_SIZE_BYTES)
         return log, list(log.recover())
 
@@ -91,7 +91,7 @@ class SimulatedMachine(Machine):
 
 @pytest.fixture(params=["real", "simulated"])
 def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]:
-    """A machine with an empty disk."""
+    """Provide a machine with an empty disk."""
     if request.param == "simulated":
         yield SimulatedMachine()
         return

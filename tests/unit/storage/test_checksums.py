@@ -1,4 +1,4 @@
-"""Bits that flip in the store's file: no such row is answered, and none hides the others."""
+"""Tests that the store never serves a row with a flipped bit, and that such a row hides no others."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ ROWS = [(b"d%03d" % number, b"value %d" % number) for number in range(300)]
 
 
 def opened(directory: Path) -> closing[LmdbStore]:
-    """For a `with`."""
+    """Open the store as a context manager."""
     return closing(LmdbStore(directory, 1 << 24))
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Three shards with the same rows, of which two were written before there were checksums."""
+    """Write the same rows to three shards, two of them before checksums are enabled."""
     with opened(tmp_path) as store:
         store.commit({0: ROWS, 1: ROWS})
         store.add_checksums()
@@ -30,7 +30,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 def flip(directory: Path, row: int, bit: int) -> None:
-    """A bit of one row of shard 1, counted from its end."""
+    """Flip one bit of a row of shard 1. `bit` counts from the end of the value."""
     file = directory / "data.mdb"
     stored = b"\0\1" + b"".join(ROWS[row])
     file.write_bytes(
@@ -39,7 +39,7 @@ def flip(directory: Path, row: int, bit: int) -> None:
 
 
 def scrubbed(store: LmdbStore) -> set[int]:
-    """The damaged shards after a whole pass in small steps."""
+    """Run a full scrub in small steps and return the corrupt shards."""
     after, _ = store.scrub(b"", 400)
     while after:
         after, _ = store.scrub(after, 400)
@@ -47,15 +47,15 @@ def scrubbed(store: LmdbStore) -> set[int]:
 
 
 def test_rows_from_before_and_after_checksums_are_read_as_written(directory: Path) -> None:
-    """They are added once."""
+    """Adding checksums a second time changes nothing."""
     with opened(directory) as store:
         store.add_checksums()
         assert [list(store.scan(shard, b"", None)) for shard in range(3)] == [ROWS] * 3
         assert (store.get(1, b"d004"), scrubbed(store)) == (b"value 4", set())
 
 
-def test_flipped_value_is_refused_and_its_neighbours_are_served(directory: Path) -> None:
-    """Also by scans that end right at it."""
+def test_corrupt_value_is_rejected_and_its_neighbours_are_served(directory: Path) -> None:
+    """Scans that end right next to the corrupt row succeed."""
     flip(directory, 4, 0)
     with opened(directory) as store:
         assert list(store.scan(1, b"", b"d004")) == ROWS[:4]
@@ -67,10 +67,8 @@ def test_flipped_value_is_refused_and_its_neighbours_are_served(directory: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", [0, 10, 150, 299])
-def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapshot(
-    directory: Path, row: int
-) -> None:
-    """No key seems absent, none of the old ones outlives the snapshot, and the other shards lose nothing."""
+def test_corrupt_key_causes_no_wrong_result_and_is_repaired_by_snapshot(directory: Path, row: int) -> None:
+    """No key appears absent, no old key survives the snapshot, and the other shards lose nothing."""
     whole = (directory / "data.mdb").read_bytes()
     for bit in range(48):
         (directory / "data.mdb").write_bytes(whole)

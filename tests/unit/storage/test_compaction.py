@@ -1,4 +1,4 @@
-"""Compaction of the LMDB file: between commits, under open readers, and across a crash at any step."""
+"""Tests compaction of the LMDB file between commits, with open readers, and across a crash at any step."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 
 def test_compaction_shrinks_the_file_to_the_bytes_in_use(store: LmdbStore) -> None:
-    """Deletes lower the bytes in use at once, and only a compaction lowers the file's size. It can be repeated."""
+    """Deletes reduce the bytes in use at once, but only a compaction shrinks the file."""
     before = store.usage()
     assert before.used_bytes < before.file_bytes / 5
     for _ in range(2):
@@ -62,7 +62,7 @@ def test_compaction_shrinks_the_file_to_the_bytes_in_use(store: LmdbStore) -> No
 def test_compaction_keeps_commits_between_its_steps_and_survives_a_crash_at_each(
     store: LmdbStore, tmp_path: Path
 ) -> None:
-    """The files as they are after any step, and after a commit to the new file, hold exactly the committed rows."""
+    """After each step and the commit that follows it, the files hold exactly the committed rows."""
     rng = random.Random(1)
     expected = rows(store)
     store.begin_compaction()
@@ -127,7 +127,7 @@ def test_copy_that_does_not_fit_leaves_the_store_unchanged(store: LmdbStore, tmp
 def test_store_takes_no_commit_after_its_file_could_not_be_replaced(
     store: LmdbStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    """A commit might go to a file that a restart does not find. The restart finds all earlier rows in either file."""
+    """A commit might go to a file that a restart does not find. Either file has all earlier rows."""
     expected = rows(store)
     store.begin_compaction()
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""The version of a data directory: written once and whole, read before everything else, and refused where it is unknown."""
+"""Tests how the data directory's format version is written, read and checked."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ SEGMENT = "log-0000000000000001"
 
 
 class PowerFailure(BaseException):
-    """Raised within a sync: what comes after it does not happen."""
+    """Raised inside a sync to simulate a power failure at that point."""
 
 
 def put(disk: Disk, name: str, data: bytes) -> None:
-    """A file as it was left on the disk."""
+    """Write a file durably."""
     disk.preallocate(name, max(1, len(data)))
     disk.write(name, 0, data)
     disk.sync(name)
@@ -34,20 +34,20 @@ def put(disk: Disk, name: str, data: bytes) -> None:
 
 
 def write_log(disk: Disk) -> None:
-    """What a release before `FORMAT` left: a log with a record."""
+    """Write a WAL with one record, as a release that predates the FORMAT file would."""
     log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     log.write([HardStateRecord(1, 5, "a", 2)])
 
 
 def start(disk: Disk) -> None:
-    """What a node does first."""
+    """Perform a node's first startup steps: check the format, then write to the WAL."""
     settle(disk, WHERE)
     write_log(disk)
 
 
-def age_segment(disk: Disk, version: int) -> None:
-    """Make the first segment one of another format, whole and with right checksums."""
+def set_segment_version(disk: Disk, version: int) -> None:
+    """Rewrite the first segment's format version, keeping its checksums valid."""
     data = disk.read(SEGMENT)
     header = frame.read_header(data, 0)
     assert header is not None
@@ -64,8 +64,8 @@ def age_segment(disk: Disk, version: int) -> None:
     disk.sync(SEGMENT)
 
 
-def test_format_of_a_new_directory_is_written_and_found_again(machine: Machine) -> None:
-    """A new directory says its format and the release that made it; the next start reads it and writes nothing."""
+def test_new_directory_gets_format_file(machine: Machine) -> None:
+    """The file records the format and the release. The next start changes nothing."""
     settle(machine.disk, WHERE)
     assert (
         machine.disk.read(FORMAT_NAME) == f"kvnode data format 1\nwritten by kvnode {__version__}\n".encode()
@@ -77,8 +77,8 @@ def test_format_of_a_new_directory_is_written_and_found_again(machine: Machine) 
     assert read_mark(machine.disk, WHERE) == FormatVersion(VERSION, __version__)
 
 
-def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(machine: Machine) -> None:
-    """Releases before the file knew one format: their directories get it, and keep what they have."""
+def test_directory_without_format_file_is_format_1(machine: Machine) -> None:
+    """Releases that predate the file had only one format. The file is added, and the data is unchanged."""
     write_log(machine.disk)
     before = machine.content()
     settle(machine.restart(), WHERE)
@@ -94,8 +94,8 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
     [
         (
             b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
-            f"data has data format 9, from a newer release, but kvnode {__version__} reads format 1 to 2. Nothing was changed. "
-            "Install kvnode 3.4.0. Do not start from an older copy",
+            f"data has data format 9, from a newer release, but kvnode {__version__} reads format 1 to 2. "
+            "Nothing was changed. Install kvnode 3.4.0. Do not start from an older copy",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
         (
@@ -109,10 +109,8 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
         (b"x" * 100_000, "starts with b'xxxx"),
     ],
 )
-def test_format_that_is_unknown_is_refused_and_nothing_is_changed(
-    machine: Machine, content: bytes, words: str
-) -> None:
-    """The message has what was found, what this release reads and what to do, and never calls it corrupt."""
+def test_unknown_format_is_rejected_without_changes(machine: Machine, content: bytes, words: str) -> None:
+    """The error says what was found and what to do, and does not call the directory corrupt."""
     write_log(machine.disk)
     put(machine.disk, FORMAT_NAME, content)
     put(machine.disk, "snapshot-3", b"left over")
@@ -125,37 +123,37 @@ def test_format_that_is_unknown_is_refused_and_nothing_is_changed(
     assert machine.content() == before
 
 
-def test_format_file_that_is_empty_is_refused(machine: Machine) -> None:
-    """An empty file is not a mark, and no crash of ours leaves one: it must not pass for a new directory."""
+def test_empty_format_file_is_rejected(machine: Machine) -> None:
+    """No crash leaves an empty file, so it must not be mistaken for a new directory."""
     machine.disk.preallocate(FORMAT_NAME, 1)
     machine.truncate(FORMAT_NAME, 0)
     with pytest.raises(UnknownFormat, match="FORMAT is not a valid format file: it is empty"):
         settle(machine.restart(), WHERE)
 
 
-def test_format_file_lost_beside_newer_segments_is_refused(machine: Machine) -> None:
-    """A copy of a newer release's directory without `FORMAT` is not taken for an old one: its segments tell."""
+def test_newer_segments_without_format_file_are_rejected(machine: Machine) -> None:
+    """A newer directory that lost its FORMAT file must not be mistaken for an old one."""
     write_log(machine.disk)
-    age_segment(machine.disk, 9)
+    set_segment_version(machine.disk, 9)
     before = machine.content()
     with pytest.raises(UnknownFormat, match="data has data format 9, from a newer release"):
         settle(machine.restart(), WHERE)
     assert machine.content() == before
 
 
-def test_format_of_one_segment_that_is_newer_is_refused_by_the_log(machine: Machine) -> None:
-    """A segment brought from elsewhere is refused as what it is, not as damage, and nothing is changed."""
+def test_wal_rejects_segment_of_newer_format(machine: Machine) -> None:
+    """The segment is reported as an unknown format and not as corruption."""
     settle(machine.disk, WHERE)
     write_log(machine.disk)
-    age_segment(machine.disk, 9)
+    set_segment_version(machine.disk, 9)
     before = machine.content()
     with pytest.raises(UnknownFormat, match=f"WAL segment {SEGMENT} has data format 9"):
         machine.recovered()
     assert machine.content() == before
 
 
-def test_format_file_lost_beside_a_damaged_segment_leaves_the_verdict_to_the_log(machine: Machine) -> None:
-    """A segment whose first frame cannot be read says nothing of its format; the log reports the damage as ever."""
+def test_corrupt_segment_without_format_file_is_reported_by_wal(machine: Machine) -> None:
+    """A segment whose first frame is unreadable reveals nothing about its format."""
     write_log(machine.disk)
     machine.flip_bit(SEGMENT, 8 * 20)
     settle(machine.restart(), WHERE)
@@ -163,8 +161,8 @@ def test_format_file_lost_beside_a_damaged_segment_leaves_the_verdict_to_the_log
         machine.recovered()
 
 
-def test_format_on_a_full_disk_is_left_to_a_later_start(machine: Machine) -> None:
-    """A disk too full for the mark must not keep a node from serving reads; the next start with space writes it."""
+def test_format_file_is_deferred_on_full_disk(machine: Machine) -> None:
+    """A full disk must not keep the node from serving reads. The next start with space writes the file."""
     write_log(machine.disk)
     machine.limit(1)
     settle(machine.restart(), WHERE)
@@ -187,10 +185,9 @@ def _stop_at(disk: SimulatedDisk, sync: int) -> Callable[[str], None]:
 
 
 @pytest.mark.parametrize("sync", [1, 2, 3, 4, 5])
-@pytest.mark.parametrize("old", [False, True], ids=["new", "of an earlier release"])
+@pytest.mark.parametrize("old", [False, True], ids=["new", "earlier release"])
 def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, old: bool) -> None:
-    """Before each sync of the mark, and of the log's first ones behind it: whatever of it survives, the next start finds its
-    format, and a log that is whole."""
+    """Power fails at each sync of the FORMAT file and at the WAL's first syncs."""
     for seed in range(60):
         disk = SimulatedDisk(random.Random(seed))
         if old:
@@ -208,8 +205,7 @@ def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, o
         assert found[: len(expected)] == expected
 
 
-def test_format_version_and_the_segments_are_one_number() -> None:
-    """What `FORMAT` says and what a new segment says is the same: one number for the whole directory."""
+def test_format_file_and_segments_share_one_version() -> None:
     disk = SimulatedDisk(random.Random(1))
     write_log(disk)
     assert data_format.version_of(disk, WHERE) == FormatVersion(VERSION)

@@ -1,4 +1,4 @@
-"""The disk port: what both implementations promise, and what only a real disk or only the simulated one can show."""
+"""Tests the `Disk` contract on both implementations, and the behaviour specific to each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ MIB = 1024 * 1024
 
 
 def test_disk_preallocated_file_reads_as_zeros_and_keeps_what_is_written(machine: Machine) -> None:
-    """Reserved bytes are zeros until they are written; reads may ask for a part."""
     disk = machine.disk
     disk.preallocate("a", 8192)
     disk.write("a", 4096, b"hello")
@@ -30,7 +29,7 @@ def test_disk_preallocated_file_reads_as_zeros_and_keeps_what_is_written(machine
 
 
 def test_disk_preallocate_of_an_existing_file_grows_it_and_keeps_its_content(machine: Machine) -> None:
-    """A file can be grown; asking for less than it has changes nothing."""
+    """Preallocating less than the current size changes nothing."""
     disk = machine.disk
     disk.preallocate("a", 4096)
     disk.write("a", 0, b"x")
@@ -41,7 +40,7 @@ def test_disk_preallocate_of_an_existing_file_grows_it_and_keeps_its_content(mac
 
 
 def test_disk_names_are_sorted_and_follow_renames_and_removals(machine: Machine) -> None:
-    """A rename replaces its target; removing a file that is not there is no error."""
+    """A rename replaces its target, and removing a missing file is not an error."""
     disk = machine.disk
     for name in ("c", "a", "b"):
         disk.preallocate(name, 512)
@@ -57,7 +56,7 @@ def test_disk_names_are_sorted_and_follow_renames_and_removals(machine: Machine)
 
 
 def test_disk_missing_file_is_file_not_found(machine: Machine) -> None:
-    """Reading what does not exist is the caller's error, not the disk's."""
+    """Reading a missing file is the caller's error and not a disk failure."""
     with pytest.raises(FileNotFoundError):
         machine.disk.read("a")
     with pytest.raises(FileNotFoundError):
@@ -65,7 +64,7 @@ def test_disk_missing_file_is_file_not_found(machine: Machine) -> None:
 
 
 def test_disk_without_space_refuses_to_reserve_and_changes_nothing(machine: Machine) -> None:
-    """OutOfSpace leaves no new file and no longer file, and other writes go on."""
+    """After OutOfSpace, no file has been created or grown, and other writes still work."""
     disk = machine.disk
     disk.preallocate("a", 64 * 1024)
     machine.limit(256 * 1024)
@@ -81,13 +80,12 @@ def test_disk_without_space_refuses_to_reserve_and_changes_nothing(machine: Mach
     assert disk.free_bytes()
 
 
-def test_disk_random_bytes_have_the_length_asked_for(machine: Machine) -> None:
-    """Random bytes come from the disk's own source."""
+def test_disk_random_bytes_have_requested_length(machine: Machine) -> None:
     assert len(machine.disk.random_bytes(8)) == 8
 
 
 def test_real_disk_ballast_counts_into_the_quota_until_it_is_released(tmp_path: Path) -> None:
-    """Releasing the ballast makes exactly its room; it comes back when there is room for it again."""
+    """The ballast can be restored only when there is room for it again."""
     disk = RealDisk(tmp_path, quota_bytes=4 * MIB, ballast_size_bytes=2 * MIB)
     assert (tmp_path / BALLAST_NAME).stat().st_size == 2 * MIB
     assert disk.names() == []
@@ -103,7 +101,6 @@ def test_real_disk_ballast_counts_into_the_quota_until_it_is_released(tmp_path: 
 
 
 def test_simulated_disk_ballast_counts_into_the_capacity_until_it_is_released() -> None:
-    """The fake's ballast behaves as the real one's."""
     disk = SimulatedDisk(random.Random(1), capacity_bytes=4 * MIB, ballast_size_bytes=2 * MIB)
     with pytest.raises(OutOfSpace):
         disk.preallocate("a", 3 * MIB)
@@ -116,7 +113,7 @@ def test_simulated_disk_ballast_counts_into_the_capacity_until_it_is_released() 
 
 
 def test_real_disk_quota_counts_blocks_of_files_in_subdirectories(tmp_path: Path) -> None:
-    """The store's files count, by the blocks they take: a sparse file of a gigabyte is small."""
+    """Files count by their allocated blocks, so a sparse file of 1 GiB is small."""
     disk = RealDisk(tmp_path, quota_bytes=4 * MIB)
     (tmp_path / "store").mkdir()
     with open(tmp_path / "store" / "sparse", "wb") as file:
@@ -133,7 +130,7 @@ def test_real_disk_quota_counts_blocks_of_files_in_subdirectories(tmp_path: Path
 def test_real_disk_after_an_io_error_every_write_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    """An error of a write or a sync is final, although the operating system would accept the next one; reads go on."""
+    """The error is permanent, although the operating system would accept the next write. Reads still work."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
     disk.write("a", 0, b"x")
@@ -161,7 +158,7 @@ def test_real_disk_after_an_io_error_every_write_fails(
 def test_real_disk_enospc_while_reserving_is_out_of_space_but_while_writing_is_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only where nothing can have been damaged is a full disk an ordinary condition."""
+    """A full disk is recoverable only if no data can have been corrupted."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
     fail = failing_with(errno.ENOSPC)
@@ -179,7 +176,7 @@ def test_real_disk_enospc_while_reserving_is_out_of_space_but_while_writing_is_f
 
 
 def test_simulated_disk_crash_keeps_what_was_synced_and_any_sectors_of_the_rest() -> None:
-    """Each sector of an unsynced write holds its old or its new content, and over the seeds both are seen, also mixed."""
+    """Each sector of an unsynced write has its old or new content. The seeds cover all, none and a mix."""
     outcomes = []
     for seed in range(40):
         disk = SimulatedDisk(random.Random(seed))
@@ -198,7 +195,7 @@ def test_simulated_disk_crash_keeps_what_was_synced_and_any_sectors_of_the_rest(
 
 
 def test_simulated_disk_crash_may_undo_unsynced_names_but_no_synced_ones() -> None:
-    """Creations, renames and removals count only once the directory was synced."""
+    """Creations, renames and removals are durable only after the directory is synced."""
     seen: dict[tuple[str, ...], int] = {}
     for seed in range(60):
         disk = SimulatedDisk(random.Random(seed))
@@ -215,7 +212,7 @@ def test_simulated_disk_crash_may_undo_unsynced_names_but_no_synced_ones() -> No
 
 
 def test_simulated_disk_failed_sync_loses_data_that_reads_still_show() -> None:
-    """As on Linux: the page cache shows what the failed sync did not write, and a later sync does not write it either."""
+    """As on Linux, the page cache shows data that the failed sync lost, and no later sync writes it."""
     lost = 0
     for seed in range(20):
         disk = SimulatedDisk(random.Random(seed))
@@ -263,7 +260,7 @@ def test_real_disk_io_error_of_a_directory_change_is_final(
 def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`OutOfSpace` promises that nothing has changed, which is unknown if the file cannot be truncated again."""
+    """`OutOfSpace` promises that nothing changed, which is unknown if the file cannot be truncated back."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
     with monkeypatch.context() as patch:
@@ -299,7 +296,7 @@ def test_real_disk_continues_a_short_write(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_real_disk_read_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An error of an open file is the disk's failure, and never an empty result."""
+    """An I/O error on an open file is a disk failure and never an empty result."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
     with monkeypatch.context() as patch:

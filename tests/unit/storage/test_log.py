@@ -1,4 +1,4 @@
-"""The log without damage: order, segments, cutting, full disks, failing disks."""
+"""Tests the WAL's ordering, segments and compaction, and its behaviour on full and failing disks."""
 
 from __future__ import annotations
 
@@ -20,16 +20,15 @@ def entries(first: int, count: int, shard: int = 1, size_bytes: int = 150) -> li
     ]
 
 
-def test_log_new_recovers_nothing_and_has_one_segment(machine: Machine) -> None:
-    """The first start."""
+def test_new_wal_is_empty_and_has_one_segment(machine: Machine) -> None:
     log, found = machine.recovered()
     assert found == []
     assert log.active_segment == 1
     assert 0 < log.size_bytes < SEGMENT_SIZE_BYTES
 
 
-def test_log_written_records_are_recovered_in_order(machine: Machine) -> None:
-    """All kinds of records, in several batches, over several restarts."""
+def test_wal_recovers_records_in_order(machine: Machine) -> None:
+    """The test covers all record types, in several batches and over several restarts."""
     written: list[Record] = []
     for start in range(3):
         log, found = machine.recovered()
@@ -47,16 +46,15 @@ def test_log_written_records_are_recovered_in_order(machine: Machine) -> None:
     assert machine.recovered()[1] == written
 
 
-def test_log_empty_batch_writes_nothing(machine: Machine) -> None:
-    """No records: no write, no sync."""
+def test_empty_batch_writes_nothing(machine: Machine) -> None:
     log, _ = machine.recovered()
     size_bytes = log.size_bytes
     log.write([])
     assert log.size_bytes == size_bytes
 
 
-def test_log_one_batch_is_one_write_and_one_sync() -> None:
-    """Group commit: the cost of durability does not depend on the number of records."""
+def test_batch_takes_one_write_and_one_sync() -> None:
+    """With group commit, the cost of durability does not depend on the number of records."""
     disk = SimulatedDisk(random.Random(1))
     log = Wal(disk, 1024 * 1024)
     list(log.recover())
@@ -65,8 +63,8 @@ def test_log_one_batch_is_one_write_and_one_sync() -> None:
     assert (disk.writes - before[0], disk.syncs - before[1]) == (1, 1)
 
 
-def test_log_over_many_segments_recovers_each_record_once(machine: Machine) -> None:
-    """What a segment carries on from the one before is not yielded a second time."""
+def test_wal_with_many_segments_recovers_each_record_once(machine: Machine) -> None:
+    """Records that a segment carries over from its predecessor are not yielded again."""
     log, _ = machine.recovered()
     written: list[Record] = [HardStateRecord(1, 7, "n2", 3), NodeRecord(2, b"incarnation")]
     log.write(written)
@@ -78,8 +76,8 @@ def test_log_over_many_segments_recovers_each_record_once(machine: Machine) -> N
     assert machine.recovered()[1] == written
 
 
-def test_log_batch_larger_than_a_segment_is_written_whole(machine: Machine) -> None:
-    """A segment is made as large as its first batch needs; the next one has the usual size again."""
+def test_batch_larger_than_a_segment_is_written_whole(machine: Machine) -> None:
+    """A segment is as large as its first batch needs, and the next one has the normal size again."""
     log, _ = machine.recovered()
     large = entries(1, 3, size_bytes=SEGMENT_SIZE_BYTES)
     log.write(large)
@@ -91,8 +89,8 @@ def test_log_batch_larger_than_a_segment_is_written_whole(machine: Machine) -> N
     assert again.active_segment == log.active_segment > 2
 
 
-def test_log_cut_deletes_from_the_oldest_on_what_every_shard_has_flushed(machine: Machine) -> None:
-    """The segment with an entry that is not flushed stays, and so does everything behind it."""
+def test_compaction_deletes_oldest_segments_that_all_shards_have_flushed(machine: Machine) -> None:
+    """A segment with an unflushed entry is kept, and so are all later segments."""
     log, _ = machine.recovered()
     last_in_segment: dict[int, int] = {}
     for i in range(1, 400, 4):
@@ -114,8 +112,8 @@ def test_log_cut_deletes_from_the_oldest_on_what_every_shard_has_flushed(machine
     assert again.active_segment == active
 
 
-def test_log_cut_keeps_hard_states_and_node_records(machine: Machine) -> None:
-    """What must be known of a shard or the node survives, although the segments that held it are gone."""
+def test_compaction_keeps_hard_states_and_node_records(machine: Machine) -> None:
+    """They survive the deletion of the segments to which they were first written."""
     log, _ = machine.recovered()
     log.write([HardStateRecord(5, 1, "n1", 1), NodeRecord(3, b"old"), NodeRecord(16, b"an event")])
     log.write([HardStateRecord(5, 9, "n3", 7), HardStateRecord(6, 2, "", 0), NodeRecord(3, b"new")])
@@ -132,7 +130,7 @@ def test_log_cut_keeps_hard_states_and_node_records(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("is_in_later_segment", [False, True])
-def test_log_cut_ignores_entries_that_a_later_record_replaces(
+def test_compaction_ignores_entries_that_a_later_record_replaces(
     machine: Machine, is_in_later_segment: bool
 ) -> None:
     """A segment is kept for the entries below a conflict, and not for those that the conflict removed."""
@@ -149,8 +147,8 @@ def test_log_cut_ignores_entries_that_a_later_record_replaces(
     assert log.cut({1: needed, 2: 1000}, 3) == 2
 
 
-def test_log_without_space_refuses_entries_before_writing_and_takes_hard_states(machine: Machine) -> None:
-    """A full disk: entries are refused with nothing written, votes still fit, and writing goes on when there is space."""
+def test_full_wal_rejects_entries_but_accepts_hard_states(machine: Machine) -> None:
+    """Rejected entries leave no trace, votes still fit, and writes resume when there is space."""
     log, _ = machine.recovered()
     written: list[Record] = []
     machine.limit(5 * SEGMENT_SIZE_BYTES)
@@ -178,8 +176,7 @@ def test_log_without_space_refuses_entries_before_writing_and_takes_hard_states(
     assert machine.recovered()[1][-10:] == entries(1000, 10)
 
 
-def test_log_without_space_at_the_first_start_refuses_and_begins_later(machine: Machine) -> None:
-    """A node started on a full disk."""
+def test_wal_first_started_on_full_disk_accepts_writes_once_there_is_space(machine: Machine) -> None:
     machine.limit(SEGMENT_SIZE_BYTES // 2)
     log, found = machine.recovered()
     assert (found, log.active_segment) == ([], 0)
@@ -190,8 +187,8 @@ def test_log_without_space_at_the_first_start_refuses_and_begins_later(machine: 
     assert machine.recovered()[1] == [HardStateRecord(1, 1, "n1", 0)]
 
 
-def test_log_large_batch_without_space_leaves_the_log_as_it_was(machine: Machine) -> None:
-    """What does not fit although a spare segment exists is refused as well, and smaller batches go on."""
+def test_large_batch_without_space_leaves_wal_unchanged(machine: Machine) -> None:
+    """The batch does not fit into the spare segment either. Smaller batches still succeed."""
     log, _ = machine.recovered()
     machine.limit(6 * SEGMENT_SIZE_BYTES)
     with pytest.raises(OutOfSpace):
@@ -202,8 +199,8 @@ def test_log_large_batch_without_space_leaves_the_log_as_it_was(machine: Machine
 
 
 @pytest.mark.parametrize("fault", ["fail_next_sync", "fail_next_write"])
-def test_log_after_a_disk_error_nothing_is_written_any_more(fault: str) -> None:
-    """The error is final (invariant 8); after a restart everything acknowledged is there."""
+def test_wal_accepts_no_writes_after_disk_error(fault: str) -> None:
+    """The error is permanent (invariant 8). A restart recovers every acknowledged record."""
     disk = SimulatedDisk(random.Random(3))
     log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
@@ -218,9 +215,11 @@ def test_log_after_a_disk_error_nothing_is_written_any_more(fault: str) -> None:
     assert found in (entries(1, 5), entries(1, 10))
 
 
-def test_log_tail_whose_sync_failed_is_made_durable_by_recovery() -> None:
-    """After a failed sync the page cache shows a frame that is not on the disk. What recovery yields survives a power failure
-    all the same, since it is written again."""
+def test_recovery_makes_tail_durable_after_failed_sync() -> None:
+    """After a failed sync, the page cache shows a frame that is not on disk.
+
+    Recovery rewrites the frame, so the records that it yields survive a later power failure.
+    """
     for seed in range(20):
         disk = SimulatedDisk(random.Random(seed))
         log = Wal(disk, SEGMENT_SIZE_BYTES)
@@ -235,8 +234,7 @@ def test_log_tail_whose_sync_failed_is_made_durable_by_recovery() -> None:
         assert list(Wal(disk, SEGMENT_SIZE_BYTES).recover()) == found
 
 
-def test_log_with_a_missing_segment_is_corrupt(machine: Machine) -> None:
-    """A gap between the segments is found, and named."""
+def test_wal_with_missing_segment_is_corrupt(machine: Machine) -> None:
     log, _ = machine.recovered()
     for i in range(1, 300, 10):
         log.write(entries(i, 10))
@@ -248,8 +246,8 @@ def test_log_with_a_missing_segment_is_corrupt(machine: Machine) -> None:
     assert caught.value.metadata["file"] == "log-0000000000000002"
 
 
-def test_log_segment_of_another_log_is_corrupt(machine: Machine) -> None:
-    """Files copied from another node's log do not chain."""
+def test_segment_of_another_wal_is_corrupt(machine: Machine) -> None:
+    """A segment copied from another node does not continue this WAL's chain of frames."""
     log, _ = machine.recovered()
     for i in range(1, 300, 10):
         log.write(entries(i, 10))

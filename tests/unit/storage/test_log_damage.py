@@ -1,4 +1,7 @@
-"""The log under damage and power failures: a torn tail is cut, all else is corruption, nothing synced is ever missing."""
+"""Tests WAL recovery after corruption and power failures.
+
+Recovery truncates a torn tail, reports all other damage as corruption, and never drops a synced record.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ SECOND = "log-0000000000000002"
 
 
 class PowerFailure(BaseException):
-    """Raised within a sync: what comes after it does not happen."""
+    """Raised inside a sync to simulate a power failure at that point."""
 
 
 def recover(disk: SimulatedDisk) -> list[Record]:
@@ -48,7 +51,7 @@ def write_until_it_fails(log: Wal) -> None:
 
 
 def unsynced(disk: SimulatedDisk, log: Wal, batch: Sequence[Record]) -> tuple[int, bytes]:
-    """Write a batch that power failed on before its sync; return where it is, and its bytes."""
+    """Return the offset and the bytes that writing `batch` produces, and leave the segment without them."""
     before = disk.read(FIRST)
 
     def fail(_: str) -> None:
@@ -73,10 +76,10 @@ def unsynced(disk: SimulatedDisk, log: Wal, batch: Sequence[Record]) -> tuple[in
     seed=st.integers(0, 2**32),
 )
 @settings(max_examples=70, deadline=None)
-def test_log_with_flipped_bits_recovers_everything_or_is_corrupt(
+def test_wal_with_flipped_bits_recovers_everything_or_is_corrupt(
     sizes: list[list[int]], where: float, bits: list[int], seed: int
 ) -> None:
-    """Everything was synced, so nothing may be missing, and nothing may be invented, wherever the damage is."""
+    """Everything was synced, so recovery must neither drop nor invent a record."""
     rng = random.Random(seed)
     disk = SimulatedDisk(rng)
     batches = [
@@ -97,8 +100,8 @@ def test_log_with_flipped_bits_recovers_everything_or_is_corrupt(
 
 @given(size_bytes=st.integers(0, SEGMENT_SIZE_BYTES - 1), last=st.booleans())
 @settings(max_examples=40, deadline=None)
-def test_log_with_a_shortened_segment_is_corrupt(size_bytes: int, last: bool) -> None:
-    """A segment has its whole length before it has its name: a shorter file is damage, wherever it ends."""
+def test_shortened_segment_is_corrupt(size_bytes: int, last: bool) -> None:
+    """A segment reaches its full length before it gets its name, so a crash cannot leave a shorter file."""
     disk = SimulatedDisk(random.Random(1))
     log = new_log(disk, [[entry(i)] for i in range(40)])
     disk.truncate(f"log-{log.active_segment:016d}" if last else FIRST, size_bytes)
@@ -112,11 +115,13 @@ def test_log_with_a_shortened_segment_is_corrupt(size_bytes: int, last: bool) ->
     zeros=st.booleans(),
 )
 @settings(max_examples=70, deadline=None)
-def test_log_with_a_torn_tail_recovers_what_was_synced(
+def test_wal_with_torn_tail_recovers_synced_records(
     size_bytes: int, kept: set[int] | int, zeros: bool
 ) -> None:
-    """Whatever sectors of the last write are missing, or wherever it ends, also within a sector: it is cut and not an error,
-    unless it is complete. Then the log goes on, and recovers again."""
+    """An incomplete last write is truncated, whichever of its sectors or trailing bytes are missing.
+
+    The WAL then accepts writes and recovers again.
+    """
     disk = SimulatedDisk(random.Random(size_bytes))
     synced = [entry(1), entry(2)]
     log = new_log(disk, [synced])
@@ -146,11 +151,11 @@ def test_log_with_a_torn_tail_recovers_what_was_synced(
     bit=st.integers(0, 8 * 2000),
 )
 @settings(max_examples=50, deadline=None)
-def test_log_with_a_torn_tail_and_damage_before_it_is_corrupt(
-    size_bytes: int, kept: set[int], bit: int
-) -> None:
-    """A trace of the unsynced frame proves that the one before was durable: its damage is found although it has become the last
-    frame that could be read."""
+def test_corruption_before_torn_tail_is_detected(size_bytes: int, kept: set[int], bit: int) -> None:
+    """Any remnant of the unsynced frame proves that the previous frame was durable.
+
+    Damage to that frame is therefore corruption, even if no readable frame follows it.
+    """
     disk = SimulatedDisk(random.Random(size_bytes))
     log = new_log(disk, [[entry(1, 900)], [entry(2, 900)]])
     start, data = unsynced(disk, log, [entry(3, size_bytes)])
@@ -168,8 +173,8 @@ def test_log_with_a_torn_tail_and_damage_before_it_is_corrupt(
     assert disk.read(FIRST) == before
 
 
-def test_log_with_damage_in_the_middle_is_corrupt_and_left_alone(machine: Machine) -> None:
-    """The message says which file, which byte, and what to do; no byte is changed."""
+def test_corruption_in_the_middle_is_reported_and_left_unchanged(machine: Machine) -> None:
+    """The error names the file, the offset and the remedy."""
     log, _ = machine.recovered()
     for i in range(5):
         log.write([entry(i)])
@@ -177,14 +182,15 @@ def test_log_with_damage_in_the_middle_is_corrupt_and_left_alone(machine: Machin
     before = machine.content()
     with pytest.raises(
         Corrupt,
-        match=rf"{FIRST} is corrupt at byte 1536: frame 4 is corrupt, and more .* restore the whole data directory",
+        match=rf"{FIRST} is corrupt at byte 1536: frame 4 is corrupt, and more .* "
+        "restore the whole data directory",
     ):
         machine.recovered()
     assert machine.content() == before
 
 
-def test_log_with_a_zeroed_header_and_a_later_frame_is_corrupt(machine: Machine) -> None:
-    """A sector of zeros looks like one that was never written, but the frame behind it proves that it was."""
+def test_zeroed_header_before_later_frame_is_corrupt(machine: Machine) -> None:
+    """A zeroed sector looks unwritten, but the following frame proves that it was written."""
     log, _ = machine.recovered()
     for i in range(3):
         log.write([entry(i, 900)])
@@ -193,8 +199,8 @@ def test_log_with_a_zeroed_header_and_a_later_frame_is_corrupt(machine: Machine)
         machine.recovered()
 
 
-def test_log_with_a_damaged_last_frame_that_was_synced_is_corrupt(machine: Machine) -> None:
-    """Nothing follows the last frame, and still a flipped bit does not look like a torn write: no sector is missing."""
+def test_bit_flip_in_synced_last_frame_is_corrupt(machine: Machine) -> None:
+    """No sector is missing, so the damage cannot be a torn write."""
     log, _ = machine.recovered()
     log.write([entry(1, 2000)])
     machine.flip_bit(FIRST, 8 * 1500)
@@ -202,8 +208,8 @@ def test_log_with_a_damaged_last_frame_that_was_synced_is_corrupt(machine: Machi
         machine.recovered()
 
 
-def test_log_with_zeros_as_data_and_a_damaged_last_frame_is_corrupt(machine: Machine) -> None:
-    """Sectors that were written as zeros are not taken for missing ones."""
+def test_bit_flip_in_last_frame_with_zero_payload_is_corrupt(machine: Machine) -> None:
+    """Sectors that were written as zeros are not mistaken for missing ones."""
     log, _ = machine.recovered()
     log.write([EntryRecord(1, 1, 1, 1, bytes(4000) + b"x" * 600)])
     machine.flip_bit(FIRST, 8 * 4800)
@@ -211,8 +217,8 @@ def test_log_with_zeros_as_data_and_a_damaged_last_frame_is_corrupt(machine: Mac
         machine.recovered()
 
 
-def test_log_with_a_damaged_header_of_the_last_frame_is_corrupt(machine: Machine) -> None:
-    """A sector is written whole or not at all, so a header that is neither right nor zeros is damage."""
+def test_bit_flip_in_last_frame_header_is_corrupt(machine: Machine) -> None:
+    """Sector writes are atomic, so a header that is neither valid nor zero is corrupt."""
     log, _ = machine.recovered()
     log.write([entry(1)])
     machine.flip_bit(FIRST, 8 * (SECTOR_SIZE_BYTES + 20))
@@ -220,8 +226,8 @@ def test_log_with_a_damaged_header_of_the_last_frame_is_corrupt(machine: Machine
         machine.recovered()
 
 
-def test_log_with_damage_in_a_full_segment_is_corrupt(machine: Machine) -> None:
-    """Any damage below the last segment, the unused rest of the file included, and any lost sectors."""
+def test_any_damage_in_full_segment_is_corrupt(machine: Machine) -> None:
+    """This includes lost sectors and the unused end of the file."""
     log, _ = machine.recovered()
     for i in range(1, 60):
         log.write([entry(i, 700)])
@@ -245,9 +251,8 @@ def test_log_with_damage_in_a_full_segment_is_corrupt(machine: Machine) -> None:
         machine.recovered()
 
 
-def test_log_with_a_forged_frame_within_a_torn_tail_is_still_torn() -> None:
-    """A client that stores what looks like a later frame cannot turn a torn tail into corruption: it does not know the log's
-    id."""
+def test_forged_frame_in_torn_tail_is_ignored() -> None:
+    """A client that stores a fake frame lacks the WAL id, so it cannot make a torn tail look corrupt."""
     disk = SimulatedDisk(random.Random(5))
     log = new_log(disk, [[entry(1)]])
     forged, _ = encode_frame([b"x"], 1, BATCH, 99, 12345, 0)
@@ -260,9 +265,11 @@ def test_log_with_a_forged_frame_within_a_torn_tail_is_still_torn() -> None:
         assert list(log.recover()) == [entry(1)]
 
 
-def test_log_killed_while_it_begins_a_segment_keeps_what_the_next_process_writes_there() -> None:
-    """The new segment's name is seen by the next process but is not durable yet: recovery makes it so before anything is
-    acknowledged in it."""
+def test_recovery_makes_name_of_new_segment_durable() -> None:
+    """The process is killed before the directory sync, so the name is visible but not durable.
+
+    Recovery must sync it before any write to that segment is acknowledged.
+    """
     for seed in range(10):
         disk = SimulatedDisk(random.Random(seed))
         log = new_log(disk, [[entry(1)]])
@@ -285,16 +292,19 @@ def test_log_killed_while_it_begins_a_segment_keeps_what_the_next_process_writes
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(seed: int) -> None:
-    """Power fails within any sync: of writes, of segments being begun, of cuts, of recoveries. All that was acknowledged and
-    not cut is recovered, in order, and of the batch that was under way all or nothing."""
+def test_power_failures_lose_no_acknowledged_record(seed: int) -> None:
+    """Power may fail in any sync of a write, a segment rollover or a compaction.
+
+    Each acknowledged record that was not compacted is recovered in order. The batch in flight is recovered
+    completely or not at all.
+    """
     rng = random.Random(seed)
     disk = SimulatedDisk(random.Random(seed + 1000))
     acknowledged: list[tuple[int, Record]] = []
     cut_below = 0
     term = 0
     index = 0
-    under_way: list[Record] = []
+    in_flight: list[Record] = []
 
     def fail_sometimes(_: str) -> None:
         if rng.random() < 0.04:
@@ -307,11 +317,11 @@ def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(see
             disk.on_sync = fail_sometimes
             kept = [record for segment, record in acknowledged if segment >= cut_below]
             everything = [record for _, record in acknowledged]
-            if under_way and found[-len(under_way) :] == under_way:
-                acknowledged += [(log.active_segment, record) for record in under_way]
-                kept = kept + under_way
-                everything = everything + under_way
-            under_way = []
+            if in_flight and found[-len(in_flight) :] == in_flight:
+                acknowledged += [(log.active_segment, record) for record in in_flight]
+                kept = kept + in_flight
+                everything = everything + in_flight
+            in_flight = []
             assert found[len(found) - len(kept) :] == kept
             added = [record for record in found if record not in everything]
             assert added == []
@@ -320,10 +330,10 @@ def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(see
             while True:
                 term += 1
                 index += 1
-                under_way = [HardStateRecord(1, term, "n1", 0), entry(index, rng.randrange(2000), rng)]
-                log.write(under_way)
-                acknowledged += [(log.active_segment, record) for record in under_way]
-                under_way = []
+                in_flight = [HardStateRecord(1, term, "n1", 0), entry(index, rng.randrange(2000), rng)]
+                log.write(in_flight)
+                acknowledged += [(log.active_segment, record) for record in in_flight]
+                in_flight = []
                 if rng.random() < 0.1:
                     flushed = rng.randrange(index + 1)
                     needed = [n for n, r in acknowledged if isinstance(r, EntryRecord) and r.index > flushed]

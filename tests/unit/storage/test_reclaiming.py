@@ -1,4 +1,4 @@
-"""The LMDB store reclaims partly empty pages in place, and replaces a shard with little extra space (invariant 31)."""
+"""Tests that the store repacks sparse pages and replaces a shard in little extra space (invariant 31)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
 
 
 def repack(store: LmdbStore) -> None:
-    """Run a whole pass."""
+    """Run a full repack pass."""
     position = b""
     while position := store.repack(position, STEP_SIZE_BYTES, iter):
         pass
@@ -34,7 +34,7 @@ def repack(store: LmdbStore) -> None:
 
 @pytest.mark.parametrize("value_size_bytes", [20, 300, 1200])
 def test_repack_frees_the_pages_of_scattered_deletes(store: LmdbStore, value_size_bytes: int) -> None:
-    """It changes no row, needs little room, and is not due again."""
+    """The pass changes no row, needs little extra space, and is not due again afterwards."""
     expected = make_sparse(store, value_size_bytes)
     before = store.usage()
     due = [store.may_be_sparse]
@@ -72,8 +72,8 @@ def test_repack_is_due_after_a_restart(store: LmdbStore, tmp_path: Path) -> None
         assert restarted.may_be_sparse
 
 
-def test_repack_stops_at_a_damaged_key(store: LmdbStore, tmp_path: Path) -> None:
-    """The shard is reported as damaged, and its rows stay where they are."""
+def test_repack_stops_at_a_corrupt_key(store: LmdbStore, tmp_path: Path) -> None:
+    """The shard is reported as corrupt, and its rows are not moved."""
     first = min(make_sparse(store))
     store.close()
     with lmdb.open(str(tmp_path)) as env, env.begin(write=True) as txn:

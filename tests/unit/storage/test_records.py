@@ -1,4 +1,4 @@
-"""The records of the log and their bytes."""
+"""Tests the encoding of WAL records."""
 
 from __future__ import annotations
 
@@ -32,15 +32,14 @@ RECORDS: st.SearchStrategy[Record] = st.one_of(
 
 @given(RECORDS)
 @settings(max_examples=150)
-def test_record_encoded_then_decoded_is_the_same(record: Record) -> None:
-    """Every field of every kind survives."""
+def test_record_round_trips(record: Record) -> None:
     assert decode(encode(record)) == record
 
 
 @given(st.lists(RECORDS, max_size=8))
 @settings(max_examples=80)
-def test_records_of_a_frame_encoded_then_decoded_are_the_same(records: list[Record]) -> None:
-    """The flat loops agree with the single functions, in order, wherever the records lie in the data."""
+def test_records_of_a_frame_round_trip(records: list[Record]) -> None:
+    """The batch functions agree with `encode` and `decode`, also at a nonzero offset."""
     parts: list[bytes] = []
     size_bytes = encode_into(parts, records)
     data = b"".join(parts)
@@ -51,8 +50,7 @@ def test_records_of_a_frame_encoded_then_decoded_are_the_same(records: list[Reco
 
 @given(st.binary(max_size=60))
 @settings(max_examples=150)
-def test_record_arbitrary_bytes_are_a_record_or_corrupt(data: bytes) -> None:
-    """No bytes raise anything else."""
+def test_arbitrary_bytes_decode_or_raise_corrupt(data: bytes) -> None:
     for read in (lambda: decode(data), lambda: decode_all(data, 0, len(data))):
         try:
             read()
@@ -60,13 +58,12 @@ def test_record_arbitrary_bytes_are_a_record_or_corrupt(data: bytes) -> None:
             pass
 
 
-def test_record_of_unknown_type_is_corrupt_and_hints_at_a_newer_version() -> None:
-    """A record from the future is refused, not skipped."""
+def test_record_of_unknown_type_is_corrupt() -> None:
+    """A record written by a newer release must be rejected and not skipped."""
     with pytest.raises(Corrupt, match="unknown WAL record type 9"):
         decode(b"\x09abc")
 
 
-def test_record_encode_refuses_what_is_no_record() -> None:
-    """A caller's mistake is not written to disk."""
+def test_encode_rejects_other_types() -> None:
     with pytest.raises(TypeError, match="tuple is not a WAL record"):
         encode((1, 2))  # type: ignore[arg-type]

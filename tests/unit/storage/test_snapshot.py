@@ -1,4 +1,4 @@
-"""Snapshots as chunks, and the staging file."""
+"""Tests snapshot chunks and the staging file that receives them."""
 
 from __future__ import annotations
 
@@ -26,10 +26,8 @@ def append_all(staging: Staging, chunks: list[bytes]) -> None:
 
 @given(ROWS, st.integers(1, 2000))
 @settings(max_examples=80)
-def test_chunks_decoded_are_the_rows_and_no_longer_than_asked_for(
-    rows: list[tuple[bytes, bytes]], size_bytes: int
-) -> None:
-    """Each chunk is whole rows; only a single row may be longer than a chunk."""
+def test_chunks_round_trip_and_respect_size_limit(rows: list[tuple[bytes, bytes]], size_bytes: int) -> None:
+    """Rows are never split, so only a chunk with a single row may exceed the limit."""
     chunks = list(encode_chunks(rows, size_bytes))
     decoded = [decode_chunk(chunk) for chunk in chunks]
     assert [row for chunk in decoded for row in chunk] == rows
@@ -41,8 +39,7 @@ def test_chunks_decoded_are_the_rows_and_no_longer_than_asked_for(
 
 @given(st.binary(max_size=60))
 @settings(max_examples=100)
-def test_chunk_arbitrary_bytes_are_rows_or_corrupt(data: bytes) -> None:
-    """Malformed chunks raise nothing else."""
+def test_arbitrary_chunk_decodes_or_raises_corrupt(data: bytes) -> None:
     try:
         rows = decode_chunk(data)
     except Corrupt:
@@ -51,7 +48,6 @@ def test_chunk_arbitrary_bytes_are_rows_or_corrupt(data: bytes) -> None:
 
 
 def test_staging_yields_what_was_appended(machine: Machine) -> None:
-    """The rows come back, in order, once everything is there."""
     rows = some_rows(2000)
     chunks = list(encode_chunks(rows, 4096))
     staging = Staging(machine.disk, 3)
@@ -63,14 +59,13 @@ def test_staging_yields_what_was_appended(machine: Machine) -> None:
 
 
 def test_staging_of_an_empty_snapshot_yields_nothing(machine: Machine) -> None:
-    """A shard without rows."""
     staging = Staging(machine.disk, 3)
     assert list(staging.finish()) == []
     staging.discard()
 
 
-def test_staging_ignores_duplicates_and_refuses_gaps(machine: Machine) -> None:
-    """A chunk sent twice is harmless; one that is missing, or cut in another place, is told."""
+def test_staging_ignores_duplicates_and_rejects_gaps(machine: Machine) -> None:
+    """A chunk that overlaps the end of the staged data is rejected too."""
     chunks = list(encode_chunks(some_rows(100), 512))
     crcs = [google_crc32c.value(chunk) for chunk in chunks]
     staging = Staging(machine.disk, 3)
@@ -86,8 +81,8 @@ def test_staging_ignores_duplicates_and_refuses_gaps(machine: Machine) -> None:
     assert list(staging.finish()) == some_rows(100)
 
 
-def test_staging_refuses_a_chunk_whose_checksum_is_wrong(machine: Machine) -> None:
-    """Damage on the way is found before it is written; the chunk can be sent again."""
+def test_staging_rejects_chunk_with_wrong_checksum(machine: Machine) -> None:
+    """Corruption in transit is detected before the write, and the chunk can be sent again."""
     (chunk,) = encode_chunks(some_rows(3), 4096)
     staging = Staging(machine.disk, 3)
     with pytest.raises(Corrupt, match="send it again"):
@@ -96,8 +91,7 @@ def test_staging_refuses_a_chunk_whose_checksum_is_wrong(machine: Machine) -> No
     assert list(staging.finish()) == some_rows(3)
 
 
-def test_staging_damaged_on_the_disk_is_corrupt(machine: Machine) -> None:
-    """Damage between writing and reading back is found before it is installed."""
+def test_staging_detects_corruption_on_disk(machine: Machine) -> None:
     staging = Staging(machine.disk, 3)
     append_all(staging, list(encode_chunks(some_rows(100), 512)))
     machine.flip_bit("snapshot-3", 8 * 1000)
@@ -105,8 +99,7 @@ def test_staging_damaged_on_the_disk_is_corrupt(machine: Machine) -> None:
         list(staging.finish())
 
 
-def test_staging_without_space_refuses_the_chunk_and_keeps_the_others(machine: Machine) -> None:
-    """A full disk is met before anything is written."""
+def test_staging_without_space_rejects_chunk_and_keeps_the_others(machine: Machine) -> None:
     staging = Staging(machine.disk, 3)
     (chunk,) = encode_chunks([(b"a", bytes(3 * 1024 * 1024))], 1)
     append_all(staging, [chunk])
@@ -118,8 +111,8 @@ def test_staging_without_space_refuses_the_chunk_and_keeps_the_others(machine: M
     assert machine.disk.free_bytes() > 4 * 1024 * 1024
 
 
-def test_staging_leftovers_are_removed_at_the_start(machine: Machine) -> None:
-    """A transfer that was interrupted by a restart begins anew; other files stay."""
+def test_staging_leftovers_are_removed_at_startup(machine: Machine) -> None:
+    """A transfer that a restart interrupts starts over. Other files are kept."""
     append_all(Staging(machine.disk, 3), list(encode_chunks(some_rows(3), 4096)))
     append_all(Staging(machine.disk, 4), list(encode_chunks(some_rows(3), 4096)))
     machine.disk.preallocate("log-0000000000000001", 512)

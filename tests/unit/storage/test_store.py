@@ -1,4 +1,4 @@
-"""The store: one suite for LMDB and for its fake in memory."""
+"""Tests the `Store` contract on LMDB and on the in-memory fake, and the behaviour specific to each."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ MIB = 1024 * 1024
 
 @pytest.fixture(params=["lmdb", "memory"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Store]:
-    """An empty store."""
+    """Provide an empty store of each implementation."""
     made: Store = LmdbStore(tmp_path / "store", 64 * MIB) if request.param == "lmdb" else MemoryStore()
     yield made
     made.close()
 
 
 def test_store_committed_rows_are_read_by_shard(store: Store) -> None:
-    """Rows of different shards do not meet; absent keys are None; empty values are values."""
+    """Shards are isolated, an absent key reads as None, and an empty value is a valid value."""
     assert store.get(0, b"a") is None
     store.commit({0: [(b"a", b"1"), (b"b", b"")], 1: [(b"a", b"2")]})
     assert store.get(0, b"a") == b"1"
@@ -45,7 +45,7 @@ def test_store_committed_rows_are_read_by_shard(store: Store) -> None:
 
 
 def test_store_scan_yields_the_interval_in_byte_order(store: Store) -> None:
-    """[start, end), never beyond the shard, for any bytes."""
+    """A scan covers [start, end) and never leaves its shard."""
     keys = [b"\x00", b"a", b"a\x00", b"ab", b"b", b"\xff", b"\xff\xff"]
     store.commit({3: [(key, b"v" + key) for key in reversed(keys)], 2: [(b"z", b"")], 4: [(b"\x00", b"")]})
     assert [key for key, _ in store.scan(3, b"", None)] == keys
@@ -57,20 +57,19 @@ def test_store_scan_yields_the_interval_in_byte_order(store: Store) -> None:
 
 
 def test_store_scan_of_the_last_shard_ends(store: Store) -> None:
-    """The shard whose prefix has no successor."""
+    """The key prefix of shard 65535 has no successor."""
     store.commit({65535: [(b"\xff" * 3, b"x")], 65534: [(b"a", b"y")]})
     assert list(store.scan(65535, b"", None)) == [(b"\xff" * 3, b"x")]
     assert list(store.scan(65534, b"", None)) == [(b"a", b"y")]
 
 
-def test_store_takes_the_longest_keys_and_values(store: Store) -> None:
-    """Limits of the API fit, with what the state machine puts in front."""
+def test_store_accepts_largest_key_and_value(store: Store) -> None:
     store.commit({1: [(b"k" * KEY_SIZE_BYTES_MAX, b"v" * MIB)]})
     assert store.get(1, b"k" * KEY_SIZE_BYTES_MAX) == b"v" * MIB
 
 
-def test_store_commit_takes_any_iterable_and_many_rows(store: Store) -> None:
-    """Rows may come from a generator, and are more than one chunk; a later change of a key counts."""
+def test_store_commit_accepts_any_iterable_and_many_rows(store: Store) -> None:
+    """The rows span several chunks, and the last change of a key wins."""
     store.commit({1: ((b"%06d" % i, b"%d" % i) for i in range(1000)), 2: {b"x": None, b"y": b"1"}.items()})
     store.commit(
         {1: [(b"%06d" % i, None) for i in range(0, 1000, 2)] + [(b"000001", b"a"), (b"000001", b"b")]}
@@ -81,7 +80,6 @@ def test_store_commit_takes_any_iterable_and_many_rows(store: Store) -> None:
 
 
 def test_store_commit_applies_changes_of_one_key_in_order(store: Store) -> None:
-    """A deletion followed by a put leaves the put, and the other way round nothing."""
     store.commit(
         {
             1: [
@@ -99,7 +97,7 @@ def test_store_commit_applies_changes_of_one_key_in_order(store: Store) -> None:
 
 
 def test_store_commit_that_raises_halfway_changes_nothing(store: Store) -> None:
-    """An error in the caller's rows aborts the transaction, and the next one works."""
+    """An exception from the caller's iterator aborts the transaction, and the next commit works."""
 
     def rows() -> Iterator[tuple[bytes, bytes]]:
         for i in range(600):
@@ -115,8 +113,7 @@ def test_store_commit_that_raises_halfway_changes_nothing(store: Store) -> None:
     assert store.get(0, b"a") == b""
 
 
-def test_store_scan_goes_on_over_what_it_began_with(store: Store) -> None:
-    """A commit in the middle of a scan does not change what it yields; reads after the commit see it."""
+def test_store_scan_is_unaffected_by_later_commits(store: Store) -> None:
     store.commit({1: [(b"%03d" % i, b"old") for i in range(100)]})
     scan = store.scan(1, b"", None)
     first = [next(scan) for _ in range(50)]
@@ -126,8 +123,8 @@ def test_store_scan_goes_on_over_what_it_began_with(store: Store) -> None:
     assert first + list(scan) == [(b"%03d" % i, b"old") for i in range(100)]
 
 
-def test_store_snapshots_whose_rows_somebody_keeps_are_no_readers_any_more(store: Store) -> None:
-    """A snapshot that could not be sent leaves its rows in its error's traceback: the node must not stop of that."""
+def test_store_closed_snapshot_frees_its_reader_although_rows_are_referenced(store: Store) -> None:
+    """The traceback of a failed transfer keeps the rows alive, which must not exhaust the readers."""
     store.commit({1: [(b"a", b"1"), (b"b", b"2")]})
     kept = []
     for _ in range(store_module.READERS_MAX + 1):
@@ -138,7 +135,6 @@ def test_store_snapshots_whose_rows_somebody_keeps_are_no_readers_any_more(store
 
 
 def test_store_snapshot_is_unaffected_by_later_commits(store: Store) -> None:
-    """A snapshot is as of its beginning, however slowly it is read."""
     store.commit({1: [(b"a", b"1"), (b"b", b"1")], 2: [(b"c", b"")]})
     with store.snapshot(1) as rows:
         store.commit({1: [(b"a", None), (b"z", b"2")]})
@@ -152,7 +148,7 @@ def test_store_snapshot_is_unaffected_by_later_commits(store: Store) -> None:
 
 @pytest.mark.parametrize("keep", [b"", b"m", b"\xff"])
 def test_store_replace_deletes_all_but_the_kept_prefix(store: Store, keep: bytes) -> None:
-    """What does not begin with the prefix goes, of this shard only; then the new rows are there, also over kept ones."""
+    """Other shards are unaffected, and new rows overwrite kept ones."""
     keys = [b"a", b"m", b"ma", b"mz", b"n", b"\xff", b"\xffx"]
     store.commit({1: [(key, b"old") for key in keys], 0: [(b"a", b"0")], 2: [(b"a", b"2")]})
     store.replace(1, keep, [(b"a", b"new"), (b"mb", b"new"), (b"ma", b"new")])
@@ -182,7 +178,6 @@ def test_store_lmdb_and_memory_agree(
     start: bytes,
     end: bytes | None,
 ) -> None:
-    """The fake is verified: the same commits, the same rows."""
     with closing(LmdbStore(tmp_path / "store", 16 * MIB)) as real:
         fake = MemoryStore()
         for shard in range(3):
@@ -200,8 +195,7 @@ def test_store_lmdb_and_memory_agree(
             )
 
 
-def test_store_lmdb_reopened_has_what_was_committed(tmp_path: Path) -> None:
-    """Durable, and readable after a restart."""
+def test_store_lmdb_keeps_commits_after_reopen(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path, 16 * MIB)
     store.commit({1: [(b"a", b"1")]})
     store.close()
@@ -210,9 +204,11 @@ def test_store_lmdb_reopened_has_what_was_committed(tmp_path: Path) -> None:
     store.close()
 
 
-def test_store_lmdb_syncs_that_its_files_are_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a power failure might leave synced rows without a name, while the log was cut already. A store that is only read
-    syncs nothing and makes nothing."""
+def test_store_lmdb_syncs_its_directory_entries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a power failure could lose the store's files after the WAL was compacted.
+
+    A read-only store syncs and creates nothing.
+    """
     synced: list[tuple[str, list[str]]] = []
     monkeypatch.setattr(
         store_module, "sync_entries", lambda path: synced.append((path, sorted(os.listdir(path))))
@@ -225,8 +221,7 @@ def test_store_lmdb_syncs_that_its_files_are_there(tmp_path: Path, monkeypatch: 
     assert os.listdir(tmp_path / "store") == ["data.mdb"]
 
 
-def test_store_without_space_changes_nothing_and_goes_on_reading(tmp_path: Path) -> None:
-    """A full map, or a full fake: OutOfSpace, all rows as before, and smaller commits still work."""
+def test_store_without_space_is_unchanged_and_stays_usable(tmp_path: Path) -> None:
     for store in (LmdbStore(tmp_path, MIB), MemoryStore(size_bytes_max=MIB)):
         store.commit({1: [(b"a", b"1")]})
         with pytest.raises(OutOfSpace, match="nothing was changed"):
@@ -240,7 +235,7 @@ def test_store_without_space_changes_nothing_and_goes_on_reading(tmp_path: Path)
 
 
 class _FailingEnvironment:
-    """An LMDB environment whose write transactions fail as they do when the disk does."""
+    """An LMDB environment in which every transaction fails with the given error."""
 
     def __init__(self, error: lmdb.Error) -> None:
         self._error = error
@@ -261,8 +256,8 @@ class _FailingEnvironment:
         (lmdb.PanicError("meta"), DiskFailed),
     ],
 )
-def test_store_lmdb_errors_become_ours(tmp_path: Path, error: lmdb.Error, raised: type[Exception]) -> None:
-    """A full disk may pass; anything else is final."""
+def test_store_translates_lmdb_errors(tmp_path: Path, error: lmdb.Error, raised: type[Exception]) -> None:
+    """OutOfSpace is recoverable, and any other error is permanent."""
     store = LmdbStore(tmp_path, MIB)
     environment = store._env
     store._env = _FailingEnvironment(error)
@@ -277,10 +272,10 @@ def test_store_lmdb_errors_become_ours(tmp_path: Path, error: lmdb.Error, raised
     store.close()
 
 
-def test_store_lmdb_write_cut_short_by_a_full_disk_is_out_of_space(
+def test_store_lmdb_short_write_on_full_disk_is_out_of_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LMDB calls it an input/output error; that the disk is full tells it from one."""
+    """LMDB reports an I/O error, so the store checks the free space to tell the two apart."""
     store = LmdbStore(tmp_path, MIB)
     environment = store._env
     store._env = _FailingEnvironment(lmdb.Error("mdb_txn_commit: Input/output error"))
@@ -294,8 +289,7 @@ def test_store_lmdb_write_cut_short_by_a_full_disk_is_out_of_space(
     store.close()
 
 
-def test_store_memory_failed_commit_is_there_or_not_after_a_crash() -> None:
-    """Nobody knows before; both happen."""
+def test_store_memory_failed_commit_may_or_may_not_survive_a_crash() -> None:
     outcomes = []
     for seed in range(20):
         store = MemoryStore(random.Random(seed))
@@ -315,8 +309,8 @@ def test_store_memory_failed_commit_is_there_or_not_after_a_crash() -> None:
     assert b"3" not in outcomes
 
 
-def test_store_lmdb_on_a_file_that_is_none_is_corrupt(tmp_path: Path) -> None:
-    """A damaged file is refused with a hint, not overwritten."""
+def test_store_lmdb_with_invalid_file_is_corrupt(tmp_path: Path) -> None:
+    """The file is not overwritten."""
     (tmp_path / "data.mdb").write_bytes(b"\x07" * 8192)
     with pytest.raises(Corrupt, match="restore the whole data directory"):
         LmdbStore(tmp_path, MIB)
@@ -324,7 +318,7 @@ def test_store_lmdb_on_a_file_that_is_none_is_corrupt(tmp_path: Path) -> None:
 
 
 def test_store_lmdb_reads_do_not_keep_old_pages(tmp_path: Path) -> None:
-    """The shared read transaction is given up at each commit, so rewriting the same rows does not let the file grow."""
+    """Each commit releases the shared read transaction, so rewriting the same rows does not grow the file."""
     store = LmdbStore(tmp_path, 64 * MIB)
     for _ in range(30):
         store.commit({1: [(b"%03d" % i, bytes(1000)) for i in range(100)]})
@@ -334,7 +328,7 @@ def test_store_lmdb_reads_do_not_keep_old_pages(tmp_path: Path) -> None:
 
 
 def test_store_lmdb_reads_during_commits_see_whole_transactions(tmp_path: Path) -> None:
-    """Two rows of one transaction are never seen apart, and what a finished commit wrote is seen at once."""
+    """Reads never see half of a transaction, and they see a finished commit immediately."""
     store = LmdbStore(tmp_path, 16 * MIB)
     store.commit({1: [(b"a", b"0"), (b"b", b"0")]})
     finished = 0
@@ -360,8 +354,7 @@ def test_store_lmdb_reads_during_commits_see_whole_transactions(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("prefix", "after"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff", None), (b"", None), (b"a\x00", b"a\x01")]
 )
-def test_successor_is_the_first_key_behind_a_prefix(prefix: bytes, after: bytes | None) -> None:
-    """Where a prefix ends."""
+def test_successor_is_first_key_after_prefix(prefix: bytes, after: bytes | None) -> None:
     assert successor(prefix) == after
 
 
@@ -376,7 +369,7 @@ READS: dict[str, Callable[[LmdbStore], object]] = {
 def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(
     tmp_path: Path, read: str
 ) -> None:
-    """LMDB refuses every further read of the transaction that met the page, and all reads share one transaction."""
+    """LMDB fails all later reads of a transaction that hit the page, and all reads share one transaction."""
     with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
         store.add_checksums()
         store.commit(

@@ -1,4 +1,4 @@
-"""A shard's table: memory over frozen over store."""
+"""Tests a shard's memtable, which layers active rows over frozen rows over the store."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def table_over(**rows: bytes) -> tuple[Table, MemoryStore]:
 
 
 def test_table_put_and_delete_hide_the_rows_below() -> None:
-    """The newest write counts, in reads and scans, and a deletion is a write."""
+    """The newest write or delete wins, in both reads and scans."""
     table, _ = table_over(a=b"store", b=b"store", c=b"store")
     table.put(b"a", b"frozen")
     table.delete(b"b")
@@ -47,7 +47,7 @@ def test_table_put_and_delete_hide_the_rows_below() -> None:
 
 
 def test_table_frozen_rows_stay_readable_until_they_are_in_the_store() -> None:
-    """Through a flush no read misses a row, and what is flushed does not change."""
+    """Writes during a flush do not change the frozen rows."""
     table, store = table_over()
     table.put(b"a", b"1")
     table.delete(b"b")
@@ -63,7 +63,7 @@ def test_table_frozen_rows_stay_readable_until_they_are_in_the_store() -> None:
 
 
 def test_table_thawed_without_a_flush_keeps_the_frozen_rows_under_the_newer() -> None:
-    """A flush that failed loses nothing, and the next one has everything."""
+    """A failed flush loses nothing, and the next flush includes its rows."""
     table, _ = table_over(c=b"store")
     table.put(b"a", b"1")
     table.put(b"b", b"1")
@@ -78,7 +78,7 @@ def test_table_thawed_without_a_flush_keeps_the_frozen_rows_under_the_newer() ->
 
 
 def test_table_frozen_twice_violates_an_invariant() -> None:
-    """One flush at a time."""
+    """Only one flush may run at a time."""
     table, _ = table_over()
     table.freeze()
     with pytest.raises(InvariantViolated):
@@ -86,7 +86,7 @@ def test_table_frozen_twice_violates_an_invariant() -> None:
 
 
 def test_table_reset_shows_the_store_alone_and_ends_a_flush() -> None:
-    """After a snapshot was installed, nothing older shows through, and a flush that ends late changes nothing."""
+    """After a snapshot is installed, no older row is visible, and a late flush completion changes nothing."""
     table, store = table_over(a=b"1")
     table.put(b"a", b"2")
     table.freeze()
@@ -113,7 +113,7 @@ def test_table_size_counts_rows_once() -> None:
 
 
 def test_table_scan_stays_valid_while_the_caller_writes() -> None:
-    """A caller may delete what it has just read, and add keys, with a few and with many keys added."""
+    """The caller may delete the row that it has just read, and may add few or many keys."""
     for count in (1, 500):
         table, _ = table_over(a=b"", b=b"", c=b"")
         for i in range(100):
@@ -133,7 +133,7 @@ KEYS = st.binary(min_size=1, max_size=2)
 
 
 class TableModel(RuleBasedStateMachine):
-    """Any sequence of operations: the table shows what a dictionary would."""
+    """Checks that the table behaves like a dictionary under any sequence of operations."""
 
     def __init__(self) -> None:
         super().__init__()

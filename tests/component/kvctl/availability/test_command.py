@@ -1,4 +1,4 @@
-"""`kvctl availability`, against a fake cluster whose nodes tell the records of a cluster on paper."""
+"""Tests `kvctl availability` against a fake cluster that serves the records of a modelled history."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.synthetic_traces import Scene, write
 
 
 @pytest.fixture
-def told(cluster: AdminCluster) -> World:
-    """n2 leads, and is killed for ten seconds; n1 leads after it. The records are the fake nodes' own."""
+def history(cluster: AdminCluster) -> World:
+    """Give the fake nodes a history in which the leader n2 is down for ten seconds and n1 takes over."""
     world = World()
     for shard in range(4):
         world.at(1000, world.lead, "n2", shard, 1, "", 900, "START")
@@ -34,7 +34,7 @@ def told(cluster: AdminCluster) -> World:
 
 
 def table(text: str, first: str) -> list[list[str]]:
-    """The rows of the table whose first header this is, as words."""
+    """Return the rows, split into words, of the table whose first header is `first`."""
     lines = text.splitlines()
     begin = next(number for number, line in enumerate(lines) if line.startswith(first))
     rows = []
@@ -45,8 +45,7 @@ def table(text: str, first: str) -> list[list[str]]:
     return rows
 
 
-def test_availability_shows_system_nodes_and_shards(run: Run, told: World) -> None:
-    """Figures for each, as text."""
+def test_availability_shows_system_nodes_and_shards(run: Run, history: World) -> None:
     out = run("availability").out
     assert out.splitlines()[0].endswith("59.7 s, observed by n1, n2, n3")
     nodes = {row[0]: row[1:] for row in table(out, "NODE")}
@@ -60,10 +59,10 @@ def test_availability_shows_system_nodes_and_shards(run: Run, told: World) -> No
     assert len(shards) == 4
 
 
-def test_availability_says_of_what_time_requests_are_counted(
-    run: Run, told: World, cluster: AdminCluster
+def test_availability_reports_since_when_requests_are_counted(
+    run: Run, history: World, cluster: AdminCluster
 ) -> None:
-    """Who started again in this time has lost its counts."""
+    """A node that restarted within the window has lost its earlier counts."""
     out = run("availability").out
     assert "since each started: n1 1 min 0 s, n2 30.0 s, n3 1 min 0 s" in out
     assert "(n2 restarted at 2023-11-14T22:13:50" in out
@@ -77,8 +76,8 @@ def test_availability_says_of_what_time_requests_are_counted(
     assert "counts are missing" not in run("availability").out
 
 
-def test_availability_draws_a_line_for_each(run: Run, told: World) -> None:
-    """Outages, elections and the window's ends can be seen without colours, too."""
+def test_availability_draws_timeline_for_system_nodes_and_shards(run: Run, history: World) -> None:
+    """Outages, elections and the window's bounds are visible without colours."""
     lines = run("availability").out.splitlines()
     drawn = {line[:8].strip(): line[9:] for line in lines[2:10]}
     assert list(drawn) == ["system", "n1", "n2", "n3", "shard 0", "shard 1", "shard 2", "shard 3"]
@@ -92,10 +91,9 @@ def test_availability_draws_a_line_for_each(run: Run, told: World) -> None:
     assert "█ failed" in lines[lines.index(axis) + 1]
 
 
-def test_availability_on_a_terminal_is_coloured(
-    run: Run, told: World, monkeypatch: pytest.MonkeyPatch
+def test_availability_is_coloured_on_terminal(
+    run: Run, history: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Failures are red; the same characters."""
     screen = Screen(is_terminal=True)
     monkeypatch.setattr(sys, "stdout", screen)
     run("availability")
@@ -103,8 +101,8 @@ def test_availability_on_a_terminal_is_coloured(
     assert "\x1b[32m━".encode() in screen.shown
 
 
-def test_availability_as_json_has_all_of_it(run: Run, told: World) -> None:
-    """Moments as numbers and as text, shares from 0 to 1."""
+def test_availability_json_is_complete(run: Run, history: World) -> None:
+    """Times appear both as numbers and as text, and shares range from 0 to 1."""
     found = run("availability", "-o", "json").json
     assert (found["observers"], found["missing"]) == (["n1", "n2", "n3"], {})
     node = found["nodes"][1]
@@ -137,21 +135,31 @@ def test_availability_as_json_has_all_of_it(run: Run, told: World) -> None:
     assert puts["share"] == 0.99
 
 
-def test_availability_of_requests_says_what_counts_as_answered(run: Run, told: World) -> None:
-    """And what does not count at all; calls that are not operations are left out."""
+def test_availability_explains_which_outcomes_count_as_answered(run: Run, history: World) -> None:
+    """Cancelled requests are not counted, and admin RPCs are not listed."""
     out = run("availability").out
     rows = table(out, "OPERATION")
     assert rows[0] == [
-        *("put", "strong", "300", "3", "99.000", "%"),
-        *("CANCELLED", "9,", "COMPARE_FAILED", "3,", "NO_LEADER", "3"),
+        "put",
+        "strong",
+        "300",
+        "3",
+        "99.000",
+        "%",
+        "CANCELLED",
+        "9,",
+        "COMPARE_FAILED",
+        "3,",
+        "NO_LEADER",
+        "3",
     ]
     assert "(COMPARE_FAILED: counted as answered)" in out
     assert "(CANCELLED: not counted, because the caller cancelled the request)" in out
     assert "cluster.Status" not in out
 
 
-def test_availability_lists_outages_with_their_reasons(run: Run, told: World) -> None:
-    """Of nodes and shards, the oldest first."""
+def test_availability_lists_outages_with_their_reasons(run: Run, history: World) -> None:
+    """Outages of both nodes and shards are listed, oldest first."""
     out = run("availability", "--outages").out
     rows = table(out, "AFFECTED")
     assert sorted(row[0] for row in rows[:5]) == ["n2", "shard", "shard", "shard", "shard"]
@@ -160,10 +168,8 @@ def test_availability_lists_outages_with_their_reasons(run: Run, told: World) ->
     assert "n1 transferred leadership to n2" in out
 
 
-def test_availability_without_a_node_says_so_and_goes_on(
-    run: Run, cluster: AdminCluster, told: World
-) -> None:
-    """Its own record is missing; the others' are not."""
+def test_availability_warns_of_missing_node_record(run: Run, cluster: AdminCluster, history: World) -> None:
+    """The report is built from the records of the other nodes."""
     cluster.nodes["n2"].refuses_availability = True
     result = run("availability")
     assert result.code == 0
@@ -173,8 +179,8 @@ def test_availability_without_a_node_says_so_and_goes_on(
     assert run("availability", "-o", "json").json["missing"].keys() == {"n2"}
 
 
-def test_availability_that_no_node_tells_is_an_error(run: Run, cluster: AdminCluster) -> None:
-    """As by older nodes, which do not know the question."""
+def test_availability_fails_if_no_node_implements_the_rpc(run: Run, cluster: AdminCluster) -> None:
+    """Nodes of older releases do not implement it."""
     for node in cluster.nodes.values():
         node.refuses_availability = True
     result = run("availability", "-o", "json")
@@ -182,8 +188,8 @@ def test_availability_that_no_node_tells_is_an_error(run: Run, cluster: AdminClu
     assert result.error["reason"] == "UNIMPLEMENTED"
 
 
-def test_availability_of_a_window_is_cut_to_it(run: Run, told: World) -> None:
-    """--from is --since; times without a zone are UTC."""
+def test_availability_is_clipped_to_window(run: Run, history: World) -> None:
+    """`--from` is an alias of `--since`, and times without a zone are UTC."""
     begin = "2023-11-14T22:13:45"
     end = "2023-11-14T22:13:55Z"
     for option in ("--since", "--from"):
@@ -193,8 +199,7 @@ def test_availability_of_a_window_is_cut_to_it(run: Run, told: World) -> None:
         assert outage["began_before"]
 
 
-def test_availability_before_the_first_record_is_an_error(run: Run, told: World) -> None:
-    """There is nothing to say of it."""
+def test_availability_before_the_first_record_is_an_error(run: Run, history: World) -> None:
     result = run("availability", "--to", "2020-01-01")
     assert result.code == 2
     assert "no records exist before 2020-01-01" in result.err
@@ -209,17 +214,14 @@ def test_availability_before_the_first_record_is_an_error(run: Run, told: World)
         ("--since", "1h", "--to", "60m"),
     ],
 )
-def test_availability_of_no_time_is_a_usage_error(
-    run: Run, cluster: AdminCluster, arguments: tuple[str, ...]
-) -> None:
-    """What is neither a span of time nor a time, or ends before it begins."""
+def test_invalid_window_is_usage_error(run: Run, cluster: AdminCluster, arguments: tuple[str, ...]) -> None:
+    """Each bound must be a duration or a time, and the window must end after it starts."""
     result = run("availability", *arguments)
     assert result.code == 2
     assert "for example" in result.err
 
 
-def test_share_is_never_rounded_up_to_everything() -> None:
-    """99.9996 % is not 100 %."""
+def test_share_is_never_rounded_up_to_100_percent() -> None:
     assert [percent_text(share) for share in (None, 1.0, 0.999996, 0.5, 0.0)] == [
         "",
         "100 %",
@@ -229,10 +231,8 @@ def test_share_is_never_rounded_up_to_everything() -> None:
     ]
 
 
-def test_availability_as_clients_saw_it_counts_their_operations(
-    run: Run, told: World, tmp_path: Path
-) -> None:
-    """A span an operation, with all its attempts, within the window; neither RPCs that carried several, nor the nodes' own."""
+def test_availability_counts_client_operations_from_traces(run: Run, history: World, tmp_path: Path) -> None:
+    """Each client span in the window counts once. Batch RPCs and server spans do not count."""
     scene = Scene()
     for number in range(8):
         scene.client(
@@ -257,8 +257,9 @@ def test_availability_as_clients_saw_it_counts_their_operations(
     assert "Operations seen by clients" in run("availability", *arguments).out
 
 
-def test_availability_with_traces_of_nobody_says_so(run: Run, told: World, tmp_path: Path) -> None:
-    """An empty file is not an error, and no table."""
+def test_availability_warns_of_traces_without_client_operations(
+    run: Run, history: World, tmp_path: Path
+) -> None:
     path = tmp_path / "spans.jsonl"
     path.write_text("")
     result = run("availability", "--traces", str(path))

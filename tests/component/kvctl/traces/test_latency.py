@@ -1,4 +1,4 @@
-"""`kvctl latency`: histograms of nodes merged, intervals, and exact figures from files."""
+"""Tests `kvctl latency`: merged node histograms, intervals, and exact figures from trace files."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ PUT = ("put", STRONG, "")
 
 
 def histogram(values_us: Iterable[int]) -> Histogram:
-    """Of some values."""
     made = Histogram()
     for value in values_us:
         made.record(value)
@@ -29,29 +28,31 @@ def histogram(values_us: Iterable[int]) -> Histogram:
 
 
 def node(incarnation: int, at_ms: int, values_us: Iterable[int]) -> NodeLatency:
-    """A node that served puts."""
+    """Return the latency data of a node that served puts with these durations."""
     return NodeLatency(incarnation, at_ms, 0, {PUT: histogram(values_us)})
 
 
-def test_latency_of_nodes_is_merged_by_histograms() -> None:
-    """Percentiles of all requests, not an average of percentiles; nodes that did not answer are left out and named."""
+def test_latency_merges_histograms_of_nodes() -> None:
+    """Percentiles cover all requests and are not averages of per-node percentiles."""
     snapshot = Snapshot({"n1": node(1, 10, [10] * 99), "n2": node(1, 10, [50])}, {"n3": "silent"})
     (row,) = snapshot.rows()
     assert (row.operation, row.consistency, row.stage) == ("put", "strong", "")
     assert (row.summary.count, row.summary.max, row.summary.p99, row.summary.p999) == (100, 50, 10, 50)
 
 
-def test_percentiles_of_traces_are_those_of_histograms() -> None:
-    """DuckDB's discrete quantile goes by the same rule, whatever the number of requests."""
+def test_trace_and_histogram_percentiles_use_the_same_rank() -> None:
+    """DuckDB's `quantile_disc` must agree with `rank` for any number of requests."""
     with TraceStore() as store:
         for count in (1, 2, 59, 60, 61, 100, 101, 1_000):
-            sql = f"select quantile_disc(n, [0.5, 0.95, 0.99, 0.999]) as found from range(1, {count + 1}) as numbers(n)"
+            sql = (
+                "select quantile_disc(n, [0.5, 0.95, 0.99, 0.999]) as found "
+                f"from range(1, {count + 1}) as numbers(n)"
+            )
             (row,) = store.query(sql)
             assert row["found"] == [rank(count, percent) for percent in (50, 95, 99, 99.9)]
 
 
-def test_latency_of_an_interval_counts_what_came_in_it() -> None:
-    """The difference of two answers of one incarnation."""
+def test_interval_latency_is_difference_of_snapshots() -> None:
     earlier = Snapshot({"n1": node(1, 1000, [10, 10])})
     later = Snapshot({"n1": node(1, 3000, [10, 10, 40, 40, 40])})
     between = later.since(earlier)
@@ -60,23 +61,23 @@ def test_latency_of_an_interval_counts_what_came_in_it() -> None:
     assert between.nodes["n1"].since_ms == 1000
 
 
-def test_latency_of_a_node_that_restarted_starts_anew() -> None:
-    """Another incarnation has counted from zero, even if by now it has more; nothing is subtracted."""
+def test_interval_latency_of_restarted_node_subtracts_nothing() -> None:
+    """The new incarnation counts from zero, even if its count is already higher."""
     earlier = Snapshot({"n1": node(1, 1000, [10, 10])})
     (row,) = Snapshot({"n1": node(2, 3000, [10, 10, 40])}).since(earlier).rows()
     assert row.summary.count == 3
 
 
-def test_latency_of_an_interval_without_requests_has_no_rows() -> None:
-    """Also for a node that was silent before: it counts from its start."""
+def test_interval_without_requests_has_no_rows() -> None:
+    """A node that is missing from the earlier snapshot counts from its start."""
     idle = Snapshot({"n1": node(1, 1000, [10])})
     assert Snapshot({"n1": node(1, 2000, [10])}).since(idle).rows() == []
     (row,) = Snapshot({"n1": node(1, 2000, [10]), "n2": node(1, 2000, [7, 8])}).since(idle).rows()
     assert row.summary.count == 2
 
 
-def test_latency_rows_come_in_the_order_of_stages() -> None:
-    """As a request passes them; what this version does not know comes last."""
+def test_latency_rows_are_in_stage_order() -> None:
+    """Unknown stages come last."""
     stages = ("reply", "unheard_of", "wal_write", "", "admission")
     series = {("put", STRONG, stage): histogram([1]) for stage in stages}
     rows = Snapshot({"n1": NodeLatency(1, 0, 0, series)}).rows()
@@ -84,7 +85,7 @@ def test_latency_rows_come_in_the_order_of_stages() -> None:
 
 
 def test_latency_of_traces_is_exact() -> None:
-    """Of each span, by operation, consistency and stage; the client's whole and the node's are two."""
+    """The client's total and the node's total are separate rows."""
     with TraceStore() as store:
         store.add([*usual_puts(99), *slow_put().scene().spans])
         rows = {row.stage: row.summary for row in latency_of_traces(store)}
@@ -100,7 +101,7 @@ def test_latency_of_traces_is_exact() -> None:
 
 
 def _serve(cluster: AdminCluster, name: str, values_us: Iterable[int], incarnation: int = 1) -> None:
-    """What a fake node tells from now on."""
+    """Set the Latency response of the fake node `name`."""
     answer = observability_pb2.LatencyResponse(
         node=name, incarnation=incarnation, at_ms=61_000, since_ms=1_000
     )
@@ -112,15 +113,25 @@ def _serve(cluster: AdminCluster, name: str, values_us: Iterable[int], incarnati
     cluster.nodes[name].latency = answer
 
 
-def test_latency_command_asks_all_nodes(run: Run, cluster: AdminCluster) -> None:
-    """A table with stages below their operation; operators' own calls are left out unless they are asked for."""
+def test_latency_command_queries_all_nodes(run: Run, cluster: AdminCluster) -> None:
+    """Stages are listed below their operation. Admin RPCs appear only on request."""
     _serve(cluster, "n1", [1000] * 3)
     _serve(cluster, "n2", [3000])
     _serve(cluster, "n3", [])
     lines = run("latency", "-o", "wide").out.splitlines()
     assert lines[0] == "n1, n2, n3, the last 1 min 0 s"
     assert lines[1].split() == [
-        *("OPERATION", "CONSISTENCY", "STAGE", "COUNT", "AVERAGE", "MIN", "MAX", "P50", "P95", "P99", "P99.9")
+        "OPERATION",
+        "CONSISTENCY",
+        "STAGE",
+        "COUNT",
+        "AVERAGE",
+        "MIN",
+        "MAX",
+        "P50",
+        "P95",
+        "P99",
+        "P99.9",
     ]
     assert lines[2].split()[:4] == ["put", "strong", "total", "4"]
     assert lines[3].split()[:4] == ["put", "strong", "wal_write", "4"]
@@ -130,10 +141,9 @@ def test_latency_command_asks_all_nodes(run: Run, cluster: AdminCluster) -> None
     assert "no requests" in run("latency", "--operation", "get").out
 
 
-def test_latency_command_names_who_does_not_answer(run: Run, cluster: AdminCluster) -> None:
-    """Figures of the others, and who is missing, also for programs."""
+def test_latency_command_names_unreachable_nodes(run: Run, cluster: AdminCluster) -> None:
     _serve(cluster, "n1", [1000])
-    cluster.nodes["n3"].silent_about = ["Latency"] * 2
+    cluster.nodes["n3"].failing_rpcs = ["Latency"] * 2
     assert run("latency").out.splitlines()[0].endswith("; no response from n3")
     answer = run("latency", "-o", "json").json
     assert [one["node"] for one in answer["nodes"]] == ["n1", "n2"]
@@ -150,7 +160,7 @@ def test_latency_command_names_who_does_not_answer(run: Run, cluster: AdminClust
 def test_latency_watch_shows_each_interval(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What came between two answers; a node that restarted counts from its start; Ctrl-C ends it."""
+    """A node that restarted counts from its start, and Ctrl-C ends the command."""
     _serve(cluster, "n1", [1000] * 5)
     steps = iter(
         [
@@ -177,10 +187,9 @@ def test_latency_watch_shows_each_interval(
     assert [(one["count"], one["p50_ms"]) for one in second["series"]] == [(1, 4.0)]
 
 
-def test_latency_watch_goes_on_when_nobody_answers(
+def test_latency_watch_continues_while_no_node_responds(
     run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A cluster that restarts is watched, not given up."""
     _serve(cluster, "n1", [1000])
     slept: list[float] = []
 
@@ -190,7 +199,7 @@ def test_latency_watch_goes_on_when_nobody_answers(
             raise KeyboardInterrupt
         if len(slept) == 1:
             for one in cluster.nodes.values():
-                one.silent_about.append("Latency")
+                one.failing_rpcs.append("Latency")
 
     monkeypatch.setattr("kvctl.commands.latency.time.sleep", sleep)
     lines = run("latency", "-w", "-o", "json").out.splitlines()
@@ -200,8 +209,8 @@ def test_latency_watch_goes_on_when_nobody_answers(
     ]
 
 
-def test_latency_after_a_restart_says_how_long_each_node_has_counted(run: Run, cluster: AdminCluster) -> None:
-    """What n2 served before is in no count, so that one span of time for all would be wrong."""
+def test_latency_after_restart_shows_period_per_node(run: Run, cluster: AdminCluster) -> None:
+    """n2 has lost its earlier counts, so a single period for all nodes would be wrong."""
     for name in cluster.nodes:
         _serve(cluster, name, [1000])
     cluster.nodes["n2"].latency.since_ms = 56_000
@@ -210,15 +219,15 @@ def test_latency_after_a_restart_says_how_long_each_node_has_counted(run: Run, c
     )
 
 
-def test_latency_of_an_unknown_operation_is_refused(run: Run, cluster: AdminCluster) -> None:
-    """Those that there are, are named; one of them that nobody asked for has no requests."""
+def test_latency_rejects_unknown_operation(run: Run, cluster: AdminCluster) -> None:
+    """The error lists the valid operations. A valid operation without requests is not an error."""
     result = run("latency", "--operation", "set")
     assert (result.code, "get, operation, put, range, txn" in result.err) == (2, True)
     assert "no requests" in run("latency", "--operation", "TXN").out
 
 
-def test_latency_of_files_warns_of_what_was_kept_for_being_slow(run: Run, tmp_path: Path) -> None:
-    """Percentiles of such files lean to the slow; how to leave them out is said."""
+def test_latency_of_files_warns_of_sampling_bias(run: Run, tmp_path: Path) -> None:
+    """Requests that were traced because they were slow skew the percentiles."""
     path = str(write(tmp_path / "traces.jsonl", [*usual_puts(20), *slow_put().scene().spans]))
     result = run("latency", path)
     assert "1 of 21 requests were traced because they were slow" in result.err
@@ -228,8 +237,8 @@ def test_latency_of_files_warns_of_what_was_kept_for_being_slow(run: Run, tmp_pa
     assert {one["count"] for one in result.json["series"]} == {20}
 
 
-def test_latency_options_that_contradict_are_refused(run: Run, tmp_path: Path) -> None:
-    """Files do not change while one watches; nodes keep histograms of all requests."""
+def test_latency_rejects_conflicting_options(run: Run, tmp_path: Path) -> None:
+    """`--watch` needs live nodes, and `--sampled-by` needs trace files."""
     path = str(write(tmp_path / "traces.jsonl", usual_puts(1)))
     assert run("latency", path, "--watch").code == 2
     assert run("latency", "--sampled-by", "slow").code == 2

@@ -1,4 +1,4 @@
-"""`kvctl trace ...`: from files and from a fake cluster over real gRPC, for people and for programs."""
+"""Tests the `kvctl trace` commands with trace files and with a fake cluster over real gRPC."""
 
 from __future__ import annotations
 
@@ -24,12 +24,11 @@ from tests.support.synthetic_traces import (
 
 @pytest.fixture
 def file(tmp_path: Path) -> str:
-    """Thirty usual puts and a slow one."""
+    """Write a trace file with 30 typical puts and one slow put."""
     return str(write(tmp_path / "traces.jsonl", [*usual_puts(30), *slow_put().scene().spans], lines=4))
 
 
-def test_list_shows_the_slowest_first_with_its_longest_part(run: Run, file: str) -> None:
-    """One row a request, and how many there are besides."""
+def test_list_shows_slowest_first_with_longest_stage(run: Run, file: str) -> None:
     result = run("trace", "list", file, "--limit", "2")
     rows = [line.split() for line in result.out.splitlines()]
     assert rows[0][:4] == ["TRACE", "OPERATION", "TIME", "NODE"]
@@ -39,8 +38,7 @@ def test_list_shows_the_slowest_first_with_its_longest_part(run: Run, file: str)
     assert result.err == "showing 2 of 31; use --limit to see more\n"
 
 
-def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -> None:
-    """With -o json."""
+def test_list_json_has_full_ids_and_milliseconds(run: Run, file: str) -> None:
     answer = run("trace", "list", file, "-n", "1", "-o", "json").json
     assert answer["total"] == 31
     assert answer["requests"] == [
@@ -62,8 +60,8 @@ def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -
     ]
 
 
-def test_list_takes_filters(run: Run, file: str) -> None:
-    """Each narrows, and none found is said, not an error."""
+def test_list_applies_filters(run: Run, file: str) -> None:
+    """An empty result prints a notice and is not an error."""
     assert [
         one["trace_id"]
         for one in run("trace", "list", file, "--sampled-by", "slow", "-o", "json").json["requests"]
@@ -85,17 +83,17 @@ def test_list_takes_filters(run: Run, file: str) -> None:
     assert "matches the filter" in run("trace", "critical-path", file, "--operation", "get").err
 
 
-def test_list_of_nodes_without_spans_says_which_they_keep(run: Run, cluster: AdminCluster) -> None:
-    """Tracing is always on: that no request failed is good news, and no question."""
+def test_list_without_spans_explains_sampling(run: Run, cluster: AdminCluster) -> None:
+    """Failed requests are always traced, so an empty list means that none failed."""
     assert run("trace", "list", "--errors").err.startswith("no failed requests found: nodes keep")
     assert "tracing.sample_ratio" in run("trace", "list").err
 
 
 @pytest.mark.parametrize("command", ["list", "explain", "critical-path"])
-def test_trace_filters_by_what_does_not_exist_are_refused(
+def test_filter_by_unknown_node_or_operation_is_rejected(
     run: Run, file: str, cluster: AdminCluster, command: str
 ) -> None:
-    """Nothing found would look as if there was nothing; a node without spans exists, and so does any operation."""
+    """An empty result would hide the typo. A known node or operation without spans is accepted."""
     result = run("trace", command, file, "--node", "n9")
     assert (result.code, result.err) == (2, "error: there is no node n9\nhint: the nodes are n1\n")
     result = run("trace", command, "--operation", "putt")
@@ -103,8 +101,7 @@ def test_trace_filters_by_what_does_not_exist_are_refused(
     assert run("trace", command, "--node", "n3", "--operation", "txn").code == 0
 
 
-def test_list_tells_of_damaged_lines(run: Run, tmp_path: Path, file: str) -> None:
-    """What was skipped is no secret, and no error."""
+def test_list_warns_of_corrupt_lines(run: Run, tmp_path: Path, file: str) -> None:
     with Path(file).open("a") as end:
         end.write('{"resourceSpans":[{"reso')
     result = run("trace", "list", file, "-n", "1")
@@ -112,8 +109,8 @@ def test_list_tells_of_damaged_lines(run: Run, tmp_path: Path, file: str) -> Non
     assert "skipped 1 corrupt line" in result.err
 
 
-def test_show_draws_the_trace_explains_it_and_names_what_is_related(run: Run, file: str) -> None:
-    """The beginning of the id suffices; in a pipe there are no codes for colours."""
+def test_show_draws_and_explains_trace(run: Run, file: str) -> None:
+    """A prefix of the id is enough. Output to a pipe has no colour codes."""
     out = run("trace", "show", "4bf9", file).out
     assert out.startswith(f"trace {TRACE}, started 2023-11-14T22:13:20.000Z\nspan ")
     assert "KV/Put" in out
@@ -121,8 +118,7 @@ def test_show_draws_the_trace_explains_it_and_names_what_is_related(run: Run, fi
     assert "\x1b" not in out
 
 
-def test_show_for_programs_has_every_span(run: Run, file: str) -> None:
-    """Depth, times from the trace's begin, and what each was waited for."""
+def test_show_json_includes_every_span(run: Run, file: str) -> None:
     answer = run("trace", "show", "4bf9", file, "-o", "json").json
     assert answer["spans"][0] == {
         "depth": 0,
@@ -139,8 +135,7 @@ def test_show_for_programs_has_every_span(run: Run, file: str) -> None:
     assert answer["explanation"].startswith("Put took 52 ms")
 
 
-def test_show_of_an_unknown_trace_says_where_to_look(run: Run, file: str) -> None:
-    """Exit code 1, as for a key that is not there."""
+def test_show_of_unknown_trace_exits_with_1_and_prints_hint(run: Run, file: str) -> None:
     result = run("trace", "show", "5bf9", file)
     assert result.code == 1
     assert (
@@ -149,8 +144,7 @@ def test_show_of_an_unknown_trace_says_where_to_look(run: Run, file: str) -> Non
     )
 
 
-def test_explain_of_one_and_of_the_slowest_agree(run: Run, file: str) -> None:
-    """By id, or as the first of the slowest; for programs with its parts."""
+def test_explain_by_id_and_by_slowest_agree(run: Run, file: str) -> None:
     sentence = run("trace", "explain", "4bf9", file).out
     assert "n3 was FAILED, so n2 was needed for the quorum." in sentence
     assert run("trace", "explain", file, "--slowest", "1").out == sentence
@@ -167,24 +161,21 @@ def test_explain_of_one_and_of_the_slowest_agree(run: Run, file: str) -> None:
     assert run("trace", "explain", "4bf9", file, "--slowest", "2").code == 2
 
 
-def test_critical_path_of_one_sums_to_its_duration(run: Run, file: str) -> None:
-    """Step by step."""
+def test_critical_path_of_one_trace_sums_to_its_duration(run: Run, file: str) -> None:
     answer = run("trace", "critical-path", "4bf9", file, "-o", "json").json
     assert sum(step["self_ms"] for step in answer["steps"]) == pytest.approx(answer["duration_ms"])
     assert [step["stage"] for step in answer["steps"]][:3] == ["client.queue", "network", "admission"]
     assert "waiting for fsync on n2" in run("trace", "critical-path", "4bf9", file).out
 
 
-def test_critical_path_of_all_shares_their_time(run: Run, file: str) -> None:
-    """By stage and node; all shares sum to one."""
+def test_critical_path_shares_of_all_traces_sum_to_one(run: Run, file: str) -> None:
     answer = run("trace", "critical-path", file, "-o", "json").json
     assert answer["requests"] == 31
     assert sum(part["share"] for part in answer["parts"]) == pytest.approx(1, abs=0.001)
     assert run("trace", "critical-path", file).out.startswith("Critical paths of 31 requests\n")
 
 
-def test_diff_of_two_files_names_the_stage(run: Run, tmp_path: Path, file: str) -> None:
-    """Before and after a disk got slow."""
+def test_diff_of_two_files_names_slower_stage(run: Run, tmp_path: Path, file: str) -> None:
     after = str(write(tmp_path / "after.jsonl", usual_puts(30, put=Put(fsync=5))))
     result = run("trace", "diff", file, after)
     assert result.out.startswith("Put (strong): slower, median 1.2 ms → 5.9 ms (+377%)")
@@ -194,7 +185,7 @@ def test_diff_of_two_files_names_the_stage(run: Run, tmp_path: Path, file: str) 
 
 
 def test_diff_of_two_conditions_compares_leaders(run: Run, tmp_path: Path) -> None:
-    """Within one set of files; both conditions, or none."""
+    """`--a` and `--b` select two sets from the same files and must be given together."""
     followers = {"n1": Follower(), "n3": Follower(fsync=0.6, quorum=False)}
     other = Put(leader="n2", followers=followers)
     path = str(write(tmp_path / "traces.jsonl", [*usual_puts(20), *usual_puts(20, first=50, put=other)]))
@@ -206,8 +197,7 @@ def test_diff_of_two_conditions_compares_leaders(run: Run, tmp_path: Path) -> No
     )
 
 
-def test_sql_answers_questions_of_ones_own(run: Run, file: str) -> None:
-    """As a table, or as JSON; a mistake is explained."""
+def test_sql_runs_custom_query(run: Run, file: str) -> None:
     query = "select sampled_by, count(*) as requests from requests group by sampled_by order by sampled_by"
     assert run("trace", "sql", query, file, "-o", "json").json == [
         {"sampled_by": "sampled", "requests": 30},
@@ -227,28 +217,26 @@ def test_sql_answers_questions_of_ones_own(run: Run, file: str) -> None:
 
 
 def test_traces_of_live_nodes_are_merged(run: Run, cluster: AdminCluster) -> None:
-    """Without files: all nodes are asked, a span that two of them have counts once, one that is silent is named."""
+    """Duplicate spans count once, and an unreachable node is named."""
     spans = slow_put().scene().spans
     cluster.nodes["n1"].trace_lines = [as_line(spans)]
     cluster.nodes["n2"].trace_lines = [as_line(spans[:3]), as_line(usual_puts(2))]
     answer = run("trace", "list", "-o", "json").json
     assert answer["requests"][0]["trace_id"] == TRACE
     assert answer["total"] == 3
-    cluster.nodes["n2"].silent_about.append("Traces")
+    cluster.nodes["n2"].failing_rpcs.append("Traces")
     result = run("trace", "list", "-o", "json")
     assert result.json["total"] == 1
     assert "the spans of n2 are missing: " in result.err
 
 
-def test_traces_without_a_cluster_can_come_from_files(run: Run) -> None:
-    """The error says so."""
+def test_unreachable_cluster_error_suggests_trace_files(run: Run) -> None:
     result = run("trace", "list", "-e", "127.0.0.1:9")
     assert result.code == 4
     assert "or pass trace files" in result.err
 
 
-def test_trace_commands_with_wrong_words_are_refused(run: Run, file: str) -> None:
-    """Neither file nor id, two ids, times that are none."""
+def test_trace_commands_reject_invalid_arguments(run: Run, file: str) -> None:
     for arguments in (
         ("show", "nothing-such"),
         ("show", file),
@@ -264,14 +252,17 @@ def test_trace_commands_with_wrong_words_are_refused(run: Run, file: str) -> Non
     assert run("trace", "list", f"{file}x").code == 2
 
 
-def test_help_does_not_wait_for_duckdb() -> None:
-    """What is slow to import is imported by the commands that need it."""
-    script = "import sys, kvctl.app; print({'duckdb', 'rich.console', 'grpc', 'kvctl.traces.store'} & set(sys.modules))"
+def test_importing_kvctl_does_not_load_slow_modules() -> None:
+    """Each command imports the slow modules that it needs."""
+    script = (
+        "import sys, kvctl.app; "
+        "print({'duckdb', 'rich.console', 'grpc', 'kvctl.traces.store'} & set(sys.modules))"
+    )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
 
 
 def test_ids_of_synthetic_traces_are_hexadecimal() -> None:
-    """The fixture's own promise: what tests name is what nodes would name."""
+    """The test helpers must produce ids in the same format as real nodes."""
     assert len(trace_id_of(7)) == len(TRACE) == 32
     assert int(trace_id_of(7), 16)

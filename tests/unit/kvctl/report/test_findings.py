@@ -1,4 +1,4 @@
-"""What stands out: the worst first, in few sentences, and nothing invented."""
+"""Tests the findings that summarize a report, most severe first."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvctl.report.model import Sources
 from tests.support.reports import AT_MS, PUT, availability, over_time, report
 
 
-def calm() -> dict[str, object]:
-    """A cluster without a failure."""
+def healthy() -> dict[str, object]:
+    """Return the report fields of a cluster without failures."""
     found = availability()
     nodes = tuple(replace(node, outages=(), figures=figures(node.observed, ())) for node in found.nodes)
     shards = tuple(replace(shard, outages=(), figures=figures(shard.observed, ())) for shard in found.shards)
@@ -24,8 +24,7 @@ def calm() -> dict[str, object]:
     }
 
 
-def test_findings_name_the_node_the_outage_and_the_unanswered() -> None:
-    """Who, when, how long, what it meant; how many requests; where the time went."""
+def test_findings_report_outage_unanswered_requests_and_latency() -> None:
     assert findings(report()) == [
         "n2 failed at 2023-11-14T22:13:35.000Z and was down for 15.0 s; shard 0 had no leader for 1.0 s.",
         "10 of 2,100 requests (0.5 %) were not answered: NO_LEADER (10).",
@@ -34,9 +33,9 @@ def test_findings_name_the_node_the_outage_and_the_unanswered() -> None:
     ]
 
 
-def test_findings_of_a_calm_cluster_say_so() -> None:
-    """An error that the caller earned is an answer."""
-    first, *rest = findings(report(**calm()))
+def test_findings_of_healthy_cluster_report_no_failures() -> None:
+    """COMPARE_FAILED counts as answered."""
+    first, *rest = findings(report(**healthy()))
     assert first.startswith("Most time went to put strong")
     assert rest == [
         "No node failed and no shard lost its leader in the 1 min 0 s on record.",
@@ -44,45 +43,47 @@ def test_findings_of_a_calm_cluster_say_so() -> None:
     ]
 
 
-def test_findings_after_restarts_do_not_say_that_all_was_answered() -> None:
-    """n2 was down and has counted anew since: what it and its clients went through before is in no count."""
+def test_findings_mention_counts_lost_in_restart() -> None:
     found = replace(
         availability(),
         counted={"n1": Interval(AT_MS - 1, AT_MS + 60_000), "n2": Interval(AT_MS + 31_000, AT_MS + 60_000)},
     )
-    said = findings(report(availability=found, outcomes=success_rates({("put", "STRONG", "OK"): 7})))
-    assert "All 7 counted requests were answered; counts from before the restart of n2 are missing." in said
+    sentences = findings(report(availability=found, outcomes=success_rates({("put", "STRONG", "OK"): 7})))
+    assert (
+        "All 7 counted requests were answered; counts from before the restart of n2 are missing." in sentences
+    )
     some = findings(report(availability=found))[1]
     assert some.endswith(
         "were not answered: NO_LEADER (10); counts from before the restart of n2 are missing."
     )
 
 
-def test_findings_believe_clients_who_saw_failures_that_no_node_counted() -> None:
-    """Who reaches no node is in no node's count."""
+def test_findings_report_failures_seen_only_by_clients() -> None:
+    """A request that reaches no node is missing from the nodes' counts."""
     seen = success_rates({("put", "STRONG", "OK"): 6, ("put", "STRONG", "CONNECT_FAILED"): 2})
-    said = findings(report(**calm(), outcomes_of_clients=seen))
-    assert said[0] == "2 of 8 requests (25 %) were not answered according to clients: CONNECT_FAILED (2)."
-    assert not any("All" in sentence for sentence in said)
+    sentences = findings(report(**healthy(), outcomes_of_clients=seen))
+    assert (
+        sentences[0] == "2 of 8 requests (25 %) were not answered according to clients: CONNECT_FAILED (2)."
+    )
+    assert not any("All" in sentence for sentence in sentences)
 
 
-def test_findings_say_first_who_was_silent() -> None:
-    """What is missing bends all else; there are three sentences at most."""
+def test_findings_start_with_unreachable_nodes() -> None:
+    """Missing data affects all other findings. There are at most three findings."""
     found = findings(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "refused"})))
     assert found[0] == "n3 did not respond, so its data is missing."
     assert len(found) == 3
 
 
 def test_findings_of_files_claim_no_success_rate() -> None:
-    """Failed requests always leave spans: their share among those that did says nothing."""
+    """Failed requests are always traced, so their share among traced requests is meaningless."""
     rates = success_rates({("put", "STRONG", "OK"): 5, ("put", "STRONG", "NO_LEADER"): 5})
     first = findings(report(availability=None, outcomes=(), outcomes_of_traces=rates))[0]
     assert first == "5 traced requests were not answered: NO_LEADER (5)."
 
 
-def test_findings_tell_of_a_long_tail() -> None:
-    """Where p99 is many times the median."""
-    found = report(**calm())
+def test_findings_report_long_tail() -> None:
+    found = report(**healthy())
     assert found.latency is not None
     histogram = found.latency.distributions[PUT]
     for _ in range(100):
@@ -90,13 +91,11 @@ def test_findings_tell_of_a_long_tail() -> None:
     assert "times as long" in findings(found)[0]
 
 
-def test_findings_of_nothing_are_none() -> None:
-    """No data, no words."""
+def test_empty_report_has_no_findings() -> None:
     assert findings(report(latency=None, over_time={}, availability=None, outcomes=())) == []
 
 
 def test_stage_shares_weigh_intervals_by_their_requests() -> None:
-    """Of all time, not of the intervals' means."""
     found = over_time({"fsync": 3.0}, {"network": 1.0})
     few = replace(found.intervals[0], requests=10)
     many = replace(found.intervals[1], requests=30)

@@ -1,4 +1,4 @@
-"""What the page is made of: selection, and figures that agree with the commands for the same things."""
+"""Tests how the report's data is selected, and that its figures agree with the other commands."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ PUT = Kind("put", "strong", by_client=True)
 
 @pytest.fixture
 def store() -> Iterator[TraceStore]:
-    """Thirty usual puts, ten milliseconds apart, and a slow one."""
+    """Provide a store with 30 typical puts, 10 ms apart, and one slow put."""
     with TraceStore() as made:
         made.add([*usual_puts(30), *slow_put().scene().spans])
         yield made
 
 
 def filled(spans: Iterable[Span]) -> TraceStore:
-    """A store with other spans."""
+    """Return a new store that holds `spans`."""
     made = TraceStore()
     made.add(spans)
     return made
 
 
 def test_over_time_means_sum_to_the_mean_duration(store: TraceStore) -> None:
-    """Of each interval; all requests are in one, and their time is that of the critical paths."""
+    """Every request falls into exactly one interval."""
     found = gather.over_time(store)[PUT]
     requests = store.requests("not background")
     assert sum(interval.requests for interval in found.intervals) == len(requests) == 31
@@ -53,8 +53,7 @@ def test_over_time_means_sum_to_the_mean_duration(store: TraceStore) -> None:
     assert found.to_ms >= found.intervals[-1].start_ms + found.step_ms
 
 
-def test_over_time_of_no_request_is_nothing() -> None:
-    """No requests, no picture; background work is none."""
+def test_over_time_ignores_background_work() -> None:
     scene = Scene()
     scene.add("kvnode.election", 0, 5, node="n1")
     with filled(scene.spans) as store:
@@ -63,7 +62,7 @@ def test_over_time_of_no_request_is_nothing() -> None:
 
 
 def test_slowest_are_the_longest_and_some_of_each_kind(store: TraceStore) -> None:
-    """The longest first; a quick kind is there, too, behind them."""
+    """The fast gets are included too, after the slower puts."""
     for number in range(5):
         scene = Scene(trace_id_of(900 + number))
         scene.client("Get", 0, 0.1 + number / 100)
@@ -80,8 +79,8 @@ def test_slowest_are_the_longest_and_some_of_each_kind(store: TraceStore) -> Non
     assert first.rows[0].name == "Put"
 
 
-def test_waterfall_of_a_request_is_only_its_own() -> None:
-    """Of an application's trace with several requests each draws what belongs to it, from its own beginning."""
+def test_waterfall_shows_only_its_own_request() -> None:
+    """The application's trace has two requests, and each waterfall starts at zero."""
     scene = Scene()
     application = scene.add("checkout", 0, 100)
     scene.client("Put", 10, 30, application)
@@ -93,12 +92,10 @@ def test_waterfall_of_a_request_is_only_its_own() -> None:
 
 
 def row(depth: int, critical_ns: int, duration_ns: int = 10) -> Row:
-    """Of a waterfall."""
     return Row(depth, "x", "n1", 0, duration_ns, critical_ns, False, False, "")
 
 
-def test_rows_of_a_long_waterfall_keep_what_was_waited_for() -> None:
-    """The critical ones stay with all that they are part of, in their order; the rest is counted."""
+def test_row_selection_keeps_critical_rows_and_their_ancestors() -> None:
     every = [row(0, 0), *(row(1, 0, 5) for _ in range(500)), row(1, 0, 4), row(2, 0, 3), row(3, 7, 2)]
     kept = gather.most_telling(every, 10)
     assert len(kept) == 10
@@ -107,8 +104,7 @@ def test_rows_of_a_long_waterfall_keep_what_was_waited_for() -> None:
     assert gather.most_telling(every[:3], 10) == every[:3]
 
 
-def test_rows_kept_never_hang_in_the_air() -> None:
-    """Whatever is left out, a row's parent is there."""
+def test_row_selection_never_drops_parent_of_kept_row() -> None:
     every = [row(0, 0), row(1, 1), row(2, 9), row(1, 8), row(2, 0, 99), row(2, 5), row(3, 6), row(1, 0)]
     for rows_max in range(1, len(every) + 1):
         kept = gather.most_telling(every, rows_max)
@@ -119,8 +115,8 @@ def test_rows_kept_never_hang_in_the_air() -> None:
             depth = one.depth
 
 
-def test_latency_of_nodes_merges_them_and_leaves_operators_out() -> None:
-    """Histograms are added; calls such as this report's own are no load; the costliest kind comes first, parts last."""
+def test_latency_of_nodes_is_merged_without_admin_rpcs() -> None:
+    """The kind with the most total time comes first, and subrequests come last."""
     series = {
         ("put", STRONG, ""): histogram([1000] * 99),
         ("put", STRONG, "wal_write"): histogram([800] * 99),
@@ -147,7 +143,7 @@ def test_latency_of_nodes_merges_them_and_leaves_operators_out() -> None:
 
 
 def test_latency_of_spans_agrees_with_kvctl_latency(store: TraceStore) -> None:
-    """The same counts and the same figures, up to the width of a bucket, in the client's view and the node's."""
+    """Counts are equal, and percentiles agree to within the width of a bucket."""
     found = gather.latency_of_spans(store)
     assert found is not None
     assert found.since_ms is None
@@ -162,8 +158,8 @@ def test_latency_of_spans_agrees_with_kvctl_latency(store: TraceStore) -> None:
     assert [one.stage for one in node][:3] == ["admission", "wal_queue", "wal_write"]
 
 
-def test_latency_of_nodes_is_joined_by_the_clients_view(store: TraceStore) -> None:
-    """Nodes count all requests, and cannot know the client's part."""
+def test_client_latency_from_traces_is_added_to_node_latency(store: TraceStore) -> None:
+    """Nodes count all requests, but only traces have the client's view."""
     counted = gather.latency_of_nodes(
         Snapshot({"n1": NodeLatency(1, 10, AT_MS, {("put", STRONG, ""): histogram([1000] * 500)})})
     )
@@ -178,8 +174,8 @@ def test_latency_of_nodes_is_joined_by_the_clients_view(store: TraceStore) -> No
     assert found.since_ms == AT_MS
 
 
-def test_happenings_have_their_cause_and_no_group_commits() -> None:
-    """By time; the writes of the log would be all there is."""
+def test_background_events_have_causes_and_exclude_group_commits() -> None:
+    """Group commits would crowd out all other events."""
     scene = Scene()
     scene.add("kvnode.log_batch", 0, 1, node="n1")
     scene.add("kvnode.disk_stall", 9, 60, node="n2")
@@ -192,8 +188,7 @@ def test_happenings_have_their_cause_and_no_group_commits() -> None:
     ]
 
 
-def test_outcomes_are_told_apart_by_who_saw_them() -> None:
-    """What a client saw, with all attempts, is not a node's answer."""
+def test_client_and_node_outcomes_are_counted_separately() -> None:
     served = Scene(trace_id_of(1))
     served.server("Put", 0, 5, None, "n1", error__type="NO_LEADER", failed=True)
     with filled([*served.spans, *Put().scene(trace_id_of(2)).spans]) as store:
@@ -203,8 +198,7 @@ def test_outcomes_are_told_apart_by_who_saw_them() -> None:
     assert (nodes.operation, nodes.counts, nodes.unanswered) == ("put", {"NO_LEADER": 1}, 1)
 
 
-def test_report_of_files_alone_knows_nodes_and_no_availability(store: TraceStore) -> None:
-    """What is not known is None, not zero."""
+def test_report_of_files_has_members_but_no_availability(store: TraceStore) -> None:
     found = gather.make(store, None, Sources(AT_MS, files=["x"]), 5)
     assert [member.name for member in found.members] == ["n1"]
     assert found.availability is None

@@ -1,4 +1,4 @@
-"""The page as a whole: it is complete, it loads nothing, and nothing in it that comes from data is markup."""
+"""Tests that the report page is complete, self-contained and safe against markup injection."""
 
 from __future__ import annotations
 
@@ -19,52 +19,62 @@ from kvctl.traces.explain import Explanation
 from kvctl.traces.latency import Row as StageRow
 from kvctl.traces.request import Request
 from kvctl.traces.waterfall import Row
-from tests.support.reports import AT_MS, PUT, Seen, availability, histogram, over_time, report
+from tests.support.reports import AT_MS, PUT, ParsedPage, availability, histogram, over_time, report
 
 EVIL = "<img src=x onerror=alert(1)>\"'&</script><script>alert(1)</script>\x00\x1b[2J\u202e"
 SHOWN = EVIL.replace("\x00", "\\x00").replace("\x1b", "\\x1b").replace("\u202e", "\\u202e")
 ELEMENTS = {
-    *(
-        "html",
-        "head",
-        "meta",
-        "title",
-        "style",
-        "body",
-        "a",
-        "nav",
-        "main",
-        "header",
-        "section",
-        "figure",
-        "figcaption",
-    ),
-    *(
-        "h1",
-        "h2",
-        "h3",
-        "p",
-        "ul",
-        "li",
-        "dl",
-        "dt",
-        "dd",
-        "div",
-        "span",
-        "b",
-        "i",
-        "strong",
-        "small",
-        "code",
-        "time",
-    ),
-    *("table", "caption", "thead", "tbody", "tr", "th", "td", "button", "details", "summary"),
-    *("svg", "text", "line", "path", "rect", "script"),
+    "html",
+    "head",
+    "meta",
+    "title",
+    "style",
+    "body",
+    "a",
+    "nav",
+    "main",
+    "header",
+    "section",
+    "figure",
+    "figcaption",
+    "h1",
+    "h2",
+    "h3",
+    "p",
+    "ul",
+    "li",
+    "dl",
+    "dt",
+    "dd",
+    "div",
+    "span",
+    "b",
+    "i",
+    "strong",
+    "small",
+    "code",
+    "time",
+    "table",
+    "caption",
+    "thead",
+    "tbody",
+    "tr",
+    "th",
+    "td",
+    "button",
+    "details",
+    "summary",
+    "svg",
+    "text",
+    "line",
+    "path",
+    "rect",
+    "script",
 }
 
 
 def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") -> Slow:
-    """A slow request with these rows."""
+    """Return a slow request with these waterfall rows."""
     request = Request(
         "ab" * 16,
         "cd" * 8,
@@ -90,7 +100,7 @@ def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") 
 
 
 def evil() -> Report:
-    """Every text that can come from outside is an attack."""
+    """Return a report in which every externally supplied string is an injection attempt."""
     kind = Kind(EVIL, EVIL)
     values = histogram([1000])
     return Report(
@@ -109,43 +119,43 @@ def evil() -> Report:
 
 
 def evil_files() -> Report:
-    """The same, without a cluster."""
-    happening = Event(AT_MS, 5, EVIL, EVIL, 3, EVIL)
+    """Return a variant of `evil()` that comes from trace files only."""
+    event = Event(AT_MS, 5, EVIL, EVIL, 3, EVIL)
     return replace(
         evil(),
         cluster_id="",
         availability=None,
         outcomes=(),
         outcomes_of_traces=evil().outcomes,
-        happenings=[happening],
+        happenings=[event],
     )
 
 
 @pytest.mark.parametrize("made", [evil, evil_files])
-def test_page_of_hostile_names_holds_them_as_text(made: object) -> None:
-    """No element, no handler, no address and no style that this package did not write; the texts are there to be read."""
-    seen = Seen(page(made()))  # type: ignore[operator]
-    assert {element.name for element in seen.elements} <= ELEMENTS
-    for element in seen.elements:
+def test_page_escapes_hostile_names(made: object) -> None:
+    """The names stay readable and inject no element, event handler, URL or style."""
+    parsed = ParsedPage(page(made()))  # type: ignore[operator]
+    assert {element.name for element in parsed.elements} <= ELEMENTS
+    for element in parsed.elements:
         names = set(element.attributes)
         assert not {name for name in names if name.startswith("on")}
         assert not names & {"style", "src", "srcset", "action", "formaction", "xlink:href"}
         assert (element.attributes.get("href") or "#").startswith("#")
         assert not re.search(r"[^\w -]", element.attributes.get("class") or "")
-    assert len(seen.all("script")) == len(seen.all("style")) == 1
-    shown = seen.all("body")[0].text
+    assert len(parsed.all("script")) == len(parsed.all("style")) == 1
+    shown = parsed.all("body")[0].text
     assert shown.count(SHOWN) > 20
     assert not re.search("[\x00\x1b\u202e]", shown)
 
 
 def test_page_allows_only_its_own_style_and_script() -> None:
-    """The policy forbids all else, and its hashes are those of what is there."""
-    seen = Seen(page(report()))
-    (policy,) = seen.all("meta", http_equiv="Content-Security-Policy")
+    """The Content-Security-Policy forbids everything else, and its hashes match the inline content."""
+    parsed = ParsedPage(page(report()))
+    (policy,) = parsed.all("meta", http_equiv="Content-Security-Policy")
     rules = dict(rule.strip().split(" ", 1) for rule in (policy.attributes["content"] or "").split(";"))
 
     def hash_of(name: str) -> str:
-        (element,) = seen.all(name)
+        (element,) = parsed.all(name)
         return f"'sha256-{base64.b64encode(hashlib.sha256(element.text.encode()).digest()).decode()}'"
 
     assert rules == {
@@ -157,43 +167,39 @@ def test_page_allows_only_its_own_style_and_script() -> None:
     }
 
 
-def test_page_names_no_address_outside_itself() -> None:
-    """Nothing to load, nothing to follow: not in its style or its script either."""
+def test_page_references_no_external_resources() -> None:
     content = page(report(slowest=[slow([Row(0, "Put", "n1", 0, 5, 5, False, False, "")])], slowest_of_all=1))
     assert not re.search(r"https?:|//[a-z]|url\(|@import|fetch\(|XMLHttp|innerHTML|eval\(", content)
 
 
 def test_page_has_every_section_and_its_link() -> None:
-    """The navigation leads somewhere; each heading names its section."""
-    seen = Seen(page(report()))
-    ids = {element.attributes["id"] for element in seen.elements if "id" in element.attributes}
+    parsed = ParsedPage(page(report()))
+    ids = {element.attributes["id"] for element in parsed.elements if "id" in element.attributes}
     assert {id_ for id_, _ in PARTS} <= ids
-    assert [link.attributes["href"] for link in seen.all("nav")[0:1] and seen.all("a")][1:] == [
+    assert [link.attributes["href"] for link in parsed.all("nav")[0:1] and parsed.all("a")][1:] == [
         f"#{id_}" for id_, _ in PARTS
     ]
-    for section in seen.all("section"):
+    for section in parsed.all("section"):
         assert section.attributes["aria-labelledby"] in ids
-    assert len(ids) == len([element for element in seen.elements if "id" in element.attributes])
+    assert len(ids) == len([element for element in parsed.elements if "id" in element.attributes])
 
 
 def test_page_of_a_cluster_shows_its_figures() -> None:
-    """The overview's tiles, the nodes, the rates."""
-    seen = Seen(page(report()))
-    tiles = dict(zip([dt.text for dt in seen.all("dt")], [dd.text for dd in seen.all("dd")], strict=True))
+    parsed = ParsedPage(page(report()))
+    tiles = dict(zip([dt.text for dt in parsed.all("dt")], [dd.text for dd in parsed.all("dd")], strict=True))
     assert tiles["requests"] == "2,100counted by the nodes"
     assert tiles["answered"] == "99.5 %10 unanswered"
     assert tiles["put strong"] == "2.0 msmedian; p99 3.0 ms"
     assert tiles["all shards available"] == "98.3 %of 1 min 0 s"
     assert tiles["node failures"] == "1no planned stops"
-    assert seen.all("h1")[0].text == "Cluster 01234567, 3 nodes"
-    rows = [row.text for row in seen.all("tr")]
+    assert parsed.all("h1")[0].text == "Cluster 01234567, 3 nodes"
+    rows = [row.text for row in parsed.all("tr")]
     assert any(row.startswith("putstrong99.5 %1,99010OK 1,990 NO_LEADER 10") for row in rows)
     assert any(row.startswith("n275 %145.0 s15.0 s15.0 s") for row in rows)
 
 
-def test_page_without_a_cluster_says_what_is_missing_and_why() -> None:
-    """Availability is left out with a word; rates are none; no figure stands for what is not known."""
-    shown = Seen(
+def test_page_without_cluster_explains_missing_data() -> None:
+    shown = ParsedPage(
         page(
             Report(
                 Sources(AT_MS, files=["a.jsonl"], spans=5, requests=1),
@@ -211,22 +217,23 @@ def test_page_without_a_cluster_says_what_is_missing_and_why() -> None:
 
 
 @pytest.mark.parametrize("asked", [[], ["127.0.0.1:7401"]])
-def test_page_of_nothing_is_whole(asked: list[str]) -> None:
-    """Each section says that it knows nothing."""
-    seen = Seen(page(Report(Sources(AT_MS, asked=asked))))
-    assert len(seen.all("p", "none")) == 5
-    assert "nan" not in seen.all("main")[0].text
+def test_empty_page_has_placeholder_in_each_section(asked: list[str]) -> None:
+    parsed = ParsedPage(page(Report(Sources(AT_MS, asked=asked))))
+    assert len(parsed.all("p", "none")) == 5
+    assert "nan" not in parsed.all("main")[0].text
 
 
-def test_page_names_who_did_not_answer() -> None:
-    """At the top, and with the reason at the end."""
-    seen = Seen(page(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "connection refused"}))))
-    assert "n3 did not respond" in seen.all("header")[0].text
-    assert "missing: n3connection refused" in seen.all(id="about")[0].text
+def test_page_names_unreachable_nodes() -> None:
+    """The header names the node, and the last section gives the reason."""
+    parsed = ParsedPage(
+        page(report(sources=Sources(AT_MS, asked=["x"], silent={"n3": "connection refused"})))
+    )
+    assert "n3 did not respond" in parsed.all("header")[0].text
+    assert "missing: n3connection refused" in parsed.all(id="about")[0].text
 
 
 def test_page_with_a_hundred_long_traces_is_below_three_megabytes() -> None:
-    """As many rows as are ever drawn, with long names."""
+    """The traces have long names and the maximum number of rows."""
     each = gather.TOTAL_ROWS_MAX // 100
     rows = [
         Row(at % 9, f"kvapi.v1.KV/operation-{at:06}", "node-12", at * 997, 1234567, at % 2, True, True, "")
@@ -236,17 +243,17 @@ def test_page_with_a_hundred_long_traces_is_below_three_megabytes() -> None:
     assert 1_000_000 < len(content.encode()) < 3_000_000
 
 
-def test_waterfall_fades_what_was_not_waited_for_and_not_its_parents() -> None:
-    """A parent is on the path where a child is."""
+def test_waterfall_fades_rows_off_the_critical_path() -> None:
+    """A parent is on the critical path if one of its children is."""
     rows = [
         Row(0, "kvapi.v1.KV/Put", "n1", 0, 100, 0, False, False, ""),
         Row(1, "wal_write", "n1", 0, 60, 60, False, False, ""),
         Row(1, "append", "n2", 0, 90, 0, False, True, "LOST"),
     ]
-    seen = Seen(page(report(slowest=[slow(rows)], slowest_of_all=1)))
-    classes = [row.attributes["class"] for row in seen.all("tr") if row.attributes.get("class")]
+    parsed = ParsedPage(page(report(slowest=[slow(rows)], slowest_of_all=1)))
+    classes = [row.attributes["class"] for row in parsed.all("tr") if row.attributes.get("class")]
     assert classes == ["d0 whole", "d1", "d1 off"]
-    (write,) = [rect for rect in seen.all("rect", "s-wal-write") if rect.attributes.get("data-tip") is None]
+    (write,) = [rect for rect in parsed.all("rect", "s-wal-write") if rect.attributes.get("data-tip") is None]
     assert (write.attributes["x"], write.attributes["width"]) == ("0%", "60%")
-    assert "∥ append LOST" in seen.all("table", "waterfall")[0].text
-    assert "7 more spans with the least impact are not drawn." in seen.all("details", "slow")[0].text
+    assert "∥ append LOST" in parsed.all("table", "waterfall")[0].text
+    assert "7 more spans with the least impact are not drawn." in parsed.all("details", "slow")[0].text

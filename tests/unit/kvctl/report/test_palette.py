@@ -1,4 +1,4 @@
-"""Colours: one for each meaning, and told apart by every kind of eyes."""
+"""Tests that the report's colours are unique and distinguishable with colour vision deficiencies."""
 
 from __future__ import annotations
 
@@ -36,19 +36,19 @@ TOGETHER = {
     "get": ("client.queue", "network", "admission", "read_index", "reply"),
     "txn": ("network", "lock_wait", "wal_queue", "fsync", "append", "apply", "prepare", "decide", "reply"),
 }
-"""Stages that usually lie on each other, by operation."""
+"""The stages that are usually stacked in one chart, by operation."""
 DIFFERENCE_MIN = 10.0
-"""In CIELAB, of two neighbours; 2.3 is what one just sees side by side."""
+"""The minimum CIELAB distance between adjacent colours. A just noticeable difference is 2.3."""
 
 
 def linear(colour: str) -> list[float]:
-    """Linear RGB of "#rrggbb"."""
+    """Convert "#rrggbb" to linear RGB."""
     parts = [int(colour[at : at + 2], 16) / 255 for at in (1, 3, 5)]
     return [part / 12.92 if part <= 0.04045 else ((part + 0.055) / 1.055) ** 2.4 for part in parts]
 
 
 def lab(colour: str, vision: str) -> list[float]:
-    """CIELAB (D65) of what somebody sees."""
+    """Return the CIELAB (D65) coordinates of `colour` as perceived with `vision`."""
     red, green, blue = (
         min(max(sum(weight * part for weight, part in zip(row, linear(colour), strict=True)), 0), 1)
         for row in VISIONS[vision]
@@ -64,8 +64,7 @@ def lab(colour: str, vision: str) -> list[float]:
 
 @pytest.mark.parametrize("vision", VISIONS)
 @pytest.mark.parametrize("ground", ["light", "dark"])
-def test_neighbouring_stages_differ_for_every_eye(vision: str, ground: str) -> None:
-    """Layers that touch can be told apart, also by those who see no red, no green or no blue, on both grounds."""
+def test_adjacent_stages_are_distinguishable_with_any_vision(vision: str, ground: str) -> None:
     near = []
     for stages in TOGETHER.values():
         for one, other in itertools.pairwise(sorted(stages, key=palette.stage_order)):
@@ -75,8 +74,7 @@ def test_neighbouring_stages_differ_for_every_eye(vision: str, ground: str) -> N
     assert not near
 
 
-def test_every_known_stage_has_its_colour_and_words() -> None:
-    """What nodes measure and requests wait for; nothing is drawn in the colour of the rest by oversight."""
+def test_every_known_stage_has_unique_colour_and_description() -> None:
     background = {*HAPPENINGS, *(stage for stage in WAITS if stage.startswith("eventual."))}
     missing = {*STAGES, *WAITS} - background - {"", *palette.STAGES}
     assert not missing
@@ -85,16 +83,16 @@ def test_every_known_stage_has_its_colour_and_words() -> None:
     assert len({look.dark for look in palette.STAGES.values()}) == len(palette.STAGES)
 
 
-def test_classes_of_unknown_names_are_those_of_the_rest() -> None:
-    """A stage, an operation or a node that nobody knows can put nothing into a class."""
+def test_unknown_names_get_fallback_class() -> None:
+    """Untrusted names must not end up in a class attribute."""
     assert palette.stage_class('x" onload="') == "s-rest"
     assert palette.operation_class("evil") == "o-rest"
     assert palette.node_class(["n1"], "n2") == "n-rest"
     assert palette.operation_class("txn/prepare") == "o-txn"
 
 
-def test_css_defines_every_class_once_a_ground() -> None:
-    """Light by default, dark on a screen that asks for it; paper is light."""
+def test_css_defines_every_class_once_per_theme() -> None:
+    """The dark theme applies only to screens, so printed pages are light."""
     light, dark = palette.css().split("@media screen and (prefers-color-scheme:dark)")
     for part in (light, dark):
         names = re.findall(r"^\.([\w-]+)\{--c:#[0-9a-f]{6}\}$", part, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""Numbers in words."""
+"""Tests the formatting of numbers and times in the report."""
 
 from __future__ import annotations
 
@@ -23,13 +23,12 @@ from tests.support.reports import AT_MS
         (1e-9, "< 0.0001 %"),
     ],
 )
-def test_share_is_never_rounded_to_all_or_nothing(share: float | None, words: str) -> None:
-    """100 % is said only of everything."""
+def test_share_is_never_rounded_to_0_or_100_percent(share: float | None, words: str) -> None:
     assert share_text(share) == words
 
 
-def test_axis_words_are_short_and_have_units() -> None:
-    """Milliseconds below a second; times of day as fine as the step."""
+def test_tick_labels_are_short_and_have_units() -> None:
+    """The precision of a time label follows the step between ticks."""
     assert [tick_duration(ns) for ns in (0, 1e4, 5e5, 2e6, 1e9)] == [
         "0 ms",
         "0.01 ms",

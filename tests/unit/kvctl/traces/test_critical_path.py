@@ -1,4 +1,4 @@
-"""The critical path: what a request waited for, to the nanosecond."""
+"""Tests the computation of a request's critical path."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from tests.support.synthetic_traces import MS, Put, Scene, slow_put
 
 
 def node(name: str, start: int, end: int, *children: Node, concurrent: bool = False) -> Node:
-    """A node of a tree, by hand."""
+    """Build a node of a span tree."""
     span = Span("t", name, "", name, "internal", start, end)
     return Node(span, name, "", start, end, concurrent=concurrent, children=list(children))
 
 
 def path(root: Node) -> list[tuple[str, int, int]]:
-    """Its steps, in short."""
+    """Return the (stage, start, end) of each step of the critical path."""
     return [(step.node.stage, step.start_ns, step.end_ns) for step in critical_path(root)]
 
 
 @st.composite
 def trees(draw: st.DrawFn, depth: int = 3) -> Node:
-    """Any tree, with children that overlap, begin early, or outlive their parents."""
+    """Generate a tree whose children may overlap, start early or outlive their parents."""
     start = draw(st.integers(0, 100))
     children = draw(st.lists(trees(depth=depth - 1), max_size=4)) if depth else []
     root = node("n", start, start + draw(st.integers(0, 100)), *children, concurrent=draw(st.booleans()))
@@ -33,8 +33,8 @@ def trees(draw: st.DrawFn, depth: int = 3) -> Node:
 
 
 @given(trees())
-def test_path_of_any_tree_is_without_gap_and_as_long_as_its_root(root: Node) -> None:
-    """Steps follow each other from the root's start to its end, whatever is below; each lies within its own node."""
+def test_path_of_any_tree_covers_root_without_gaps(root: Node) -> None:
+    """Each step also lies within its own span."""
     steps = critical_path(root)
     moments = [root.start_ns, *(step.end_ns for step in steps)]
     assert [step.start_ns for step in steps] == moments[:-1]
@@ -44,31 +44,31 @@ def test_path_of_any_tree_is_without_gap_and_as_long_as_its_root(root: Node) -> 
 
 
 def test_path_of_a_leaf_is_itself() -> None:
-    """And of nothing that took no time, nothing."""
+    """A leaf without duration has an empty path."""
     assert path(node("a", 5, 9)) == [("a", 5, 9)]
     assert path(node("a", 5, 5)) == []
 
 
-def test_path_goes_through_children_one_after_the_other() -> None:
-    """What lies between them is the parent's own."""
+def test_path_follows_sequential_children() -> None:
+    """The gaps between children belong to the parent."""
     root = node("a", 0, 10, node("b", 1, 4), node("c", 4, 8))
     assert path(root) == [("a", 0, 1), ("b", 1, 4), ("c", 4, 8), ("a", 8, 10)]
 
 
 def test_path_of_parallel_children_follows_the_last_to_end() -> None:
-    """Two shards vote: the slower one was waited for, the other ran beside it, also if it began first."""
+    """The faster child is off the path, even though it started first."""
     root = node("a", 0, 10, node("quick", 0, 5), node("slow", 1, 9))
     assert path(root) == [("a", 0, 1), ("slow", 1, 9), ("a", 9, 10)]
 
 
-def test_path_leaves_out_what_is_said_to_run_beside() -> None:
-    """An append, or a transaction's resolution, is nobody's wait as such."""
+def test_path_skips_concurrent_spans() -> None:
+    """Appends and the resolution of a transaction are examples of such spans."""
     root = node("a", 0, 10, node("b", 0, 10, concurrent=True), node("c", 2, 6))
     assert path(root) == [("a", 0, 2), ("c", 2, 6), ("a", 6, 10)]
 
 
-def test_path_of_a_caller_that_gave_up_ends_in_what_was_still_running() -> None:
-    """The call timed out at 10; the node waited for a leader until 50: up to 10 that is what the request waited for."""
+def test_path_of_timed_out_call_ends_in_stage_still_running() -> None:
+    """The call times out at 10, while the node waits for a leader until 50."""
     root = node(
         "call",
         0,
@@ -78,13 +78,12 @@ def test_path_of_a_caller_that_gave_up_ends_in_what_was_still_running() -> None:
     assert path(root) == [("call", 0, 1), ("admission", 1, 3), ("leader_wait", 3, 10)]
 
 
-def test_path_of_a_child_that_began_before_its_parent_is_cut_there() -> None:
-    """Clocks of one process do not run backwards, but spans may be damaged."""
+def test_child_that_starts_before_parent_is_clipped() -> None:
+    """This can happen only with corrupt spans."""
     assert path(node("a", 5, 10, node("b", 0, 8))) == [("b", 5, 8), ("a", 8, 10)]
 
 
-def test_path_of_a_slow_put_says_where_the_time_went() -> None:
-    """The fsync of n2 in the leader's quorum, and the rest in order."""
+def test_path_of_slow_put_is_dominated_by_follower_fsync() -> None:
     request = build(slow_put().scene().spans).requests()[0]
     steps = critical_path(request)
     assert [tuple(step.part) for step in steps] == [
@@ -105,15 +104,13 @@ def test_path_of_a_slow_put_says_where_the_time_went() -> None:
     assert by_part(steps)[Part("network", "n1")] / MS == 4
 
 
-def test_path_of_a_put_is_the_same_whatever_the_clocks_say() -> None:
-    """Skew changes no explanation."""
+def test_path_is_independent_of_clock_skew() -> None:
     put = Put(network=3)
     plain, skewed = (build(put.scene(skew_ms=skew).spans).requests()[0] for skew in ({}, {"n1": -90_000}))
     assert by_part(critical_path(plain)) == by_part(critical_path(skewed))
 
 
 def test_path_of_a_transaction_descends_into_the_last_vote() -> None:
-    """Over nodes: the vote that came last, and in it what that node waited for."""
     scene = Scene()
     server = scene.server("Txn", 0, 30, None, "n1")
     prepare = scene.stage("prepare", 0, 20, server, node="n1")

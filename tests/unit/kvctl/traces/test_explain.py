@@ -1,4 +1,4 @@
-"""Why a request was slow: one test for each reason, by the exact sentence."""
+"""Tests the exact sentences with which `kvctl trace explain` says why a request was slow."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.support.synthetic_traces import Follower, Put, Scene, slow_put, trace
 USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "wal_queue": 0.1 * MS})
 
 
-def told(spans: Iterable[Span], typical: Typical | None = None, others: Iterable[Span] = ()) -> str:
-    """The explanation of a trace's longest request."""
+def explanation(spans: Iterable[Span], typical: Typical | None = None, others: Iterable[Span] = ()) -> str:
+    """Return the explanation of the trace's longest request."""
     trace = build(spans, Related(others))
     return explain(trace, trace.requests()[0], typical).text
 
@@ -26,49 +26,48 @@ def told(spans: Iterable[Span], typical: Typical | None = None, others: Iterable
 def one_stage(
     stage: str, length_ms: float = 41, others_ms: float = 3, operation: str = "Put", **attributes: Any
 ) -> Scene:
-    """A request at n1 that spent its time in one stage."""
+    """Return a request on n1 that spends most of its time in `stage`."""
     scene = Scene()
     server = scene.server(operation, 0, length_ms + others_ms, None, "n1", **attributes)
     scene.stages(server, "n1", 0, {"admission": others_ms / 2, stage: length_ms, "reply": others_ms / 2})
     return scene
 
 
-def test_explain_slow_disk_of_a_needed_follower_says_who_was_failed() -> None:
-    """The sentence that the whole is for."""
+def test_explain_slow_follower_disk_names_failed_node() -> None:
     spans = slow_put().scene().spans
-    assert told(spans, USUAL) == (
+    assert explanation(spans, USUAL) == (
         "Put took 52 ms (usually 3.1 ms): 42 of 52 ms waiting for fsync on n2 (usually 0.40 ms); "
         "n3 was FAILED, so n2 was needed for the quorum."
     )
-    assert told(spans) == (
+    assert explanation(spans) == (
         "Put took 52 ms: 42 of 52 ms waiting for fsync on n2; n3 was FAILED, so n2 was needed for the quorum."
     )
 
 
-def test_explain_is_the_same_each_time() -> None:
-    """The order of spans in a file does not matter."""
+def test_explain_is_independent_of_span_order() -> None:
     spans = slow_put().scene().spans
     assert {
-        told(order, USUAL) for order in (spans, spans[::-1], sorted(spans, key=lambda span: span.name))
-    } == {told(spans, USUAL)}
+        explanation(order, USUAL) for order in (spans, spans[::-1], sorted(spans, key=lambda span: span.name))
+    } == {explanation(spans, USUAL)}
 
 
-def test_explain_of_a_usual_request_says_so() -> None:
-    """What takes no longer than such requests do needs no excuse."""
+def test_explain_marks_typical_request_as_usual() -> None:
     usual = Typical(20, 1.2 * MS, {"fsync": 0.4 * MS})
-    assert told(Put().scene().spans, usual) == (
-        "Put took 1.2 ms, as usual: 0.40 of 1.2 ms waiting for fsync on n1, 0.20 ms on the network between the client and n1."
+    assert explanation(Put().scene().spans, usual) == (
+        "Put took 1.2 ms, as usual: 0.40 of 1.2 ms waiting for fsync on n1, "
+        "0.20 ms on the network between the client and n1."
     )
 
 
-def test_explain_counts_what_took_longer_than_usual_not_what_took_long() -> None:
-    """A stage that always takes 30 ms is no reason."""
+def test_explain_blames_stage_that_exceeds_its_typical_time() -> None:
+    """A stage that always takes 30 ms does not explain a slow request."""
     scene = Scene()
     server = scene.server("Put", 0, 55, None, "n1")
     scene.stages(server, "n1", 0, {"ack_wait": 30, "lock_wait": 25})
     usual = Typical(99, 31 * MS, {"ack_wait": 30 * MS})
-    assert told(scene.spans, usual) == (
-        "Put took 55 ms on n1 (usually 31 ms): 25 of 55 ms waiting for a transaction's lock on n1 (usually 0 ms)."
+    assert explanation(scene.spans, usual) == (
+        "Put took 55 ms on n1 (usually 31 ms): "
+        "25 of 55 ms waiting for a transaction's lock on n1 (usually 0 ms)."
     )
 
 
@@ -90,9 +89,9 @@ def test_explain_counts_what_took_longer_than_usual_not_what_took_long() -> None
         ("invented_later", "in invented_later on n1"),
     ],
 )
-def test_explain_names_each_stage_in_words(stage: str, words: str) -> None:
-    """Also one that this version does not know."""
-    assert told(one_stage(stage).spans) == f"Put took 44 ms on n1: 41 of 44 ms {words}."
+def test_explain_describes_each_stage(stage: str, words: str) -> None:
+    """An unknown stage is described by its name."""
+    assert explanation(one_stage(stage).spans) == f"Put took 44 ms on n1: 41 of 44 ms {words}."
 
 
 @pytest.mark.parametrize(
@@ -104,41 +103,43 @@ def test_explain_names_each_stage_in_words(stage: str, words: str) -> None:
         (Follower(fsync=80), "80 of 81 ms waiting for fsync on n2"),
     ],
 )
-def test_explain_of_a_quorum_says_what_the_follower_did(follower: Follower, words: str) -> None:
-    """The way to it, its queue, its write, or its disk."""
-    text = told(Put(followers={"n2": follower}).scene().spans)
+def test_explain_breaks_quorum_wait_into_follower_stages(follower: Follower, words: str) -> None:
+    text = explanation(Put(followers={"n2": follower}).scene().spans)
     assert text == f"Put took {words.split()[2]} ms: {words}."
 
 
-def test_explain_of_a_quorum_without_failures_names_who_was_slower_still() -> None:
-    """Both followers were slow: neither is to blame alone."""
+def test_explain_quorum_without_failures_names_slower_follower() -> None:
+    """Both followers were slow, so neither is the only cause."""
     followers = {"n2": Follower(fsync=40), "n3": Follower(fsync=70, quorum=False)}
-    assert told(Put(followers=followers).scene().spans).endswith(
+    assert explanation(Put(followers=followers).scene().spans).endswith(
         "40 of 41 ms waiting for fsync on n2; n2 responded first (40 ms), before n3 (70 ms)."
     )
 
 
-def test_explain_of_a_leaders_own_slow_disk_says_why_it_was_needed() -> None:
-    """With both followers there, they would have been a majority without it."""
+def test_explain_says_why_leader_disk_was_needed() -> None:
+    """With both followers up, they would have formed a quorum without the leader's write."""
     put = Put(fsync=80, followers={"n2": Follower()}, attributes={"kvnode__nodes__failed": ["n3"]})
-    assert told(put.scene().spans) == (
+    assert explanation(put.scene().spans) == (
         "Put took 81 ms: 80 of 81 ms waiting for fsync on n1; "
         "n3 was FAILED, so the quorum needed the leader's own write on n1."
     )
 
 
-def test_explain_of_a_read_with_failed_nodes_names_them() -> None:
-    """A round of heartbeats has no span a follower: who was FAILED is what is known."""
+def test_explain_read_names_failed_nodes() -> None:
+    """A heartbeat round has no span per follower, so only the FAILED nodes are known."""
     scene = one_stage("read_index", operation="Get", kvnode__nodes__failed=["n3", "n2"])
-    assert told(scene.spans) == (
-        "Get took 44 ms on n1: 41 of 44 ms confirming the read index for n1 with a quorum; n2 and n3 were FAILED at the time."
+    assert explanation(scene.spans) == (
+        "Get took 44 ms on n1: 41 of 44 ms confirming the read index for n1 with a quorum; "
+        "n2 and n3 were FAILED at the time."
     )
 
 
-def test_explain_of_an_election_says_who_was_elected_and_why() -> None:
-    """From the election's own trace: by shard and time."""
+def test_explain_election_names_new_leader_and_cause() -> None:
+    """The election has its own trace, which is matched by shard and time."""
     election = Scene(trace_id_of(9)).add(
-        *("kvnode.election", 2, 40),
+        "kvnode.election",
+        2,
+        40,
         node="n2",
         kvnode__shard=3,
         kvnode__term=5,
@@ -146,49 +147,49 @@ def test_explain_of_an_election_says_who_was_elected_and_why() -> None:
         kvnode__leader__previous="n1",
         kvnode__cause="n1 was declared FAILED",
     )
-    assert told(one_stage("leader_wait", 1200).spans, others=[election]) == (
+    assert explanation(one_stage("leader_wait", 1200).spans, others=[election]) == (
         "Put took 1203 ms on n1: 1200 of 1203 ms waiting for a leader on n1; "
         "n2 was elected leader of shard 3 after n1 in term 5: n1 was declared FAILED."
     )
 
 
-def test_explain_of_a_queue_for_the_log_tells_of_the_write_before() -> None:
-    """It waited behind a group commit with a long fsync, which has a span of its own."""
+def test_explain_wal_queue_describes_previous_group_commit() -> None:
     before = Scene(trace_id_of(9)).add(
-        *("kvnode.log_batch", 0, 40),
+        "kvnode.log_batch",
+        0,
+        40,
         node="n1",
         kvnode__batch__id="n1/3/1",
         kvnode__batch__records=1512,
         kvnode__log__fsync_us=38_000,
     )
-    assert told(one_stage("wal_queue").spans, others=[before]) == (
+    assert explanation(one_stage("wal_queue").spans, others=[before]) == (
         "Put took 44 ms on n1: 41 of 44 ms waiting for an earlier WAL write on n1; "
         "the previous group commit (1,512 records) took 40 ms, including 38 ms of fsync."
     )
 
 
-def test_explain_of_a_stalled_disk_says_so() -> None:
-    """The disk's own report goes with waiting for it."""
+def test_explain_reports_disk_stall() -> None:
     stall = Scene(trace_id_of(9)).add("kvnode.disk_stall", 1, 2100, node="n1")
     put = Put(fsync=2100, followers={"n2": Follower()})
-    assert told(put.scene().spans, others=[stall]) == (
+    assert explanation(put.scene().spans, others=[stall]) == (
         "Put took 2101 ms: 2100 of 2101 ms waiting for fsync on n1; the disk of n1 stalled for 2099 ms."
     )
 
 
-def test_explain_of_a_large_group_commit_tells_its_size() -> None:
-    """A batch of a thousand records takes its time."""
+def test_explain_reports_size_of_large_group_commit() -> None:
     scene = Scene()
     server = scene.server("Put", 0, 30, None, "n1")
     size = {"kvnode__batch__records": 1024, "kvnode__batch__size_bytes": 5 << 20}
     scene.stage("wal_write", 0, 29, server, node="n1", kvnode__log__fsync_us=2000, **size)
-    assert told(scene.spans) == (
-        "Put took 30 ms on n1: 27 of 30 ms writing the WAL on n1; its group commit on n1 held 1,024 records, 5.0 MiB."
+    assert explanation(scene.spans) == (
+        "Put took 30 ms on n1: 27 of 30 ms writing the WAL on n1; "
+        "its group commit on n1 held 1,024 records, 5.0 MiB."
     )
 
 
-def test_explain_of_a_batch_tells_once_of_the_commits_that_its_operations_share() -> None:
-    """Twenty writes were in one group commit, and six in another one: that is said in one clause, with the sum."""
+def test_explain_batch_counts_shared_group_commits_once() -> None:
+    """Twenty writes share one group commit, and six share another."""
     scene = Scene()
     server = scene.server("Batch", 0, 30, None, "n1")
     for number in range(26):
@@ -196,15 +197,15 @@ def test_explain_of_a_batch_tells_once_of_the_commits_that_its_operations_share(
         scene.stage(
             "wal_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records
         )
-    assert told(scene.spans).endswith(
+    assert explanation(scene.spans).endswith(
         "writing the WAL on n1; its 2 group commits on n1 together held 500 records."
     )
     alike = [span for span in scene.spans if span.batch_id != "n1/1/8"]
-    assert told(alike).endswith("writing the WAL on n1; its group commit on n1 held 400 records.")
+    assert explanation(alike).endswith("writing the WAL on n1; its group commit on n1 held 400 records.")
 
 
 def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> None:
-    """When a node dies, all its shards elect for the same reason; one clause has them all."""
+    """When a node dies, all its shards hold elections for the same reason."""
     others = Scene(trace_id_of(9))
     scene = Scene()
     server = scene.server("Txn", 0, 1210, None, "n1")
@@ -216,20 +217,19 @@ def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> Non
             "kvnode__cause": "n1 was declared FAILED",
         }
         others.add("kvnode.election", 2, 40, node="n2", kvnode__shard=shard, kvnode__term=shard + 5, **facts)
-    assert told(scene.spans, others=others.spans).endswith(
+    assert explanation(scene.spans, others=others.spans).endswith(
         "for a leader on n1; n2 was elected leader of shards 0, 3 and 5 after n1: n1 was declared FAILED."
     )
     others = Scene(trace_id_of(9))
     for start_ms in (1, 800, 1500):
         others.add("kvnode.disk_stall", start_ms, start_ms + 500, node="n1")
     put = Put(fsync=2100, followers={"n2": Follower()})
-    assert told(put.scene().spans, others=others.spans).endswith(
+    assert explanation(put.scene().spans, others=others.spans).endswith(
         "the disk of n1 stalled 3 times, for 1500 ms in total."
     )
 
 
-def test_explain_of_retries_tells_what_went_wrong_before() -> None:
-    """Attempts that failed, and the pauses between them."""
+def test_explain_retries_lists_earlier_errors() -> None:
     scene = Scene()
     root = scene.client("Put", 0, 700, kvnode__attempts=4)
     at = 0
@@ -240,22 +240,21 @@ def test_explain_of_retries_tells_what_went_wrong_before() -> None:
         at += 210
     call = scene.stage("client.call", at, 700, root)
     scene.server("Put", at + 1, 699, call, "n2")
-    assert told(scene.spans) == (
+    assert explanation(scene.spans) == (
         "Put took 700 ms: 600 of 700 ms backing off before a retry; "
         "it was retried after CONNECTION_LOST (once) and NO_LEADER (twice)."
     )
 
 
-def test_explain_of_a_full_client_says_that_it_waited_there() -> None:
-    """The node never saw it before."""
+def test_explain_reports_wait_in_client_queue() -> None:
     assert (
-        told(Put(queue=300).scene().spans)
+        explanation(Put(queue=300).scene().spans)
         == "Put took 301 ms: 300 of 301 ms waiting in the client for a free slot."
     )
 
 
-def test_explain_of_a_coalesced_operation_tells_of_its_batch() -> None:
-    """It was done early, and its answer came with the last of 27."""
+def test_explain_coalesced_operation_mentions_its_batch() -> None:
+    """The operation finished early, but its response waited for the rest of the batch."""
     other = Scene(trace_id_of(7))
     scene = Scene()
     first = other.client("Put", 0, 60)
@@ -264,13 +263,13 @@ def test_explain_of_a_coalesced_operation_tells_of_its_batch() -> None:
     root = scene.client("Put", 0, 60)
     call = scene.stage("client.call", 0, 60, root, kvnode__batch__id="c/1", kvnode__batch__size=27)
     scene.server("Put", 1, 6, call, "n1", kind="internal")
-    assert told(scene.spans, others=other.spans) == (
-        "Put took 60 ms: 53 of 60 ms waiting for other operations of its batch on n1; it was sent in a batch of 27 operations."
+    assert explanation(scene.spans, others=other.spans) == (
+        "Put took 60 ms: 53 of 60 ms waiting for other operations of its batch on n1; "
+        "it was sent in a batch of 27 operations."
     )
 
 
-def test_explain_of_a_forwarded_request_says_by_whom() -> None:
-    """The client asked a node that was not the leader."""
+def test_explain_forwarded_request_names_both_nodes() -> None:
     scene = Scene()
     root = scene.client("Put", 0, 50)
     call = scene.stage("client.call", 0, 50, root)
@@ -278,41 +277,38 @@ def test_explain_of_a_forwarded_request_says_by_whom() -> None:
     forward = scene.stage("forward", 1, 49, first, node="n1", kvnode__node="n2")
     scene.server("Put", 40, 48, forward, "n2")
     assert (
-        told(scene.spans)
+        explanation(scene.spans)
         == "Put took 50 ms: 40 of 50 ms on the network between n1 and n2; n1 forwarded it to n2."
     )
 
 
-def test_explain_of_a_transaction_names_its_phase() -> None:
-    """The same fsync means another thing while votes are collected."""
+def test_explain_transaction_names_its_phase() -> None:
     scene = Scene()
     server = scene.server("Txn", 0, 50, None, "n1")
     prepare = scene.stage("prepare", 0, 45, server, node="n1")
     scene.stage("reply", 45, 50, server, node="n1")
     vote = scene.add("prepare", 1, 44, prepare, node="n2")
     scene.stage("wal_write", 1, 44, vote, node="n2", kvnode__log__fsync_us=42_000)
-    assert told(scene.spans) == "Txn took 50 ms on n1: 42 of 50 ms waiting for fsync on n2 (prepare)."
+    assert explanation(scene.spans) == "Txn took 50 ms on n1: 42 of 50 ms waiting for fsync on n2 (prepare)."
 
 
-def test_explain_of_a_hot_key_names_it() -> None:
-    """And says how many others were there first."""
+def test_explain_names_hot_key_and_queue_length() -> None:
     scene = one_stage("lock_wait", 45, kvnode__hot_key="stock/1", kvnode__hot_key__waiting=12)
-    assert told(scene.spans).endswith(
+    assert explanation(scene.spans).endswith(
         "lock on n1; key 'stock/1' was hot: 12 others were already waiting for it."
     )
 
 
-def test_explain_of_a_failure_begins_with_it() -> None:
-    """Why it failed comes before where the time went."""
+def test_explain_failed_request_starts_with_error() -> None:
     scene = one_stage("leader_wait", 4997, error__type="NO_LEADER")
-    assert told(scene.spans, USUAL) == (
-        "Put failed with NO_LEADER after 5000 ms on n1 (usually 3.1 ms): 4997 of 5000 ms waiting for a leader on n1 "
-        "(usually 0 ms)."
+    assert explanation(scene.spans, USUAL) == (
+        "Put failed with NO_LEADER after 5000 ms on n1 (usually 3.1 ms): "
+        "4997 of 5000 ms waiting for a leader on n1 (usually 0 ms)."
     )
 
 
-def test_explain_of_a_superseded_write_says_what_became_of_it() -> None:
-    """It was answered, and lost later: the span of its application, on some node, is linked to it."""
+def test_explain_reports_superseded_write() -> None:
+    """The outcome comes from the apply spans that link to the write."""
     scene = one_stage("wal_write")
     outcome = {"kvnode__outcome": "superseded", "kvnode__cause": "SUPERSEDED_REASON_STRONG_WRITE"}
     other = Scene(trace_id_of(9))
@@ -320,37 +316,46 @@ def test_explain_of_a_superseded_write_says_what_became_of_it() -> None:
         other.add("kvnode.eventual.apply", 60, 300, node=name, links=scene.spans[:1], **outcome)
         for name in ("n1", "n2")
     ]
-    assert told(scene.spans, others=applied) == (
-        "Put took 44 ms on n1: 41 of 44 ms writing the WAL on n1; it was superseded (STRONG_WRITE) and had no effect."
+    assert explanation(scene.spans, others=applied) == (
+        "Put took 44 ms on n1: 41 of 44 ms writing the WAL on n1; "
+        "it was superseded (STRONG_WRITE) and had no effect."
     )
 
 
-def test_explain_without_the_nodes_spans_says_what_is_missing() -> None:
-    """A client's file alone cannot tell more."""
+def test_explain_reports_missing_server_span() -> None:
     scene = Scene()
     root = scene.client("Get", 0, 30)
     scene.stage("client.call", 0, 30, root)
-    assert told(scene.spans) == "Get took 30 ms: 30 of 30 ms in an RPC with no server span."
+    assert explanation(scene.spans) == "Get took 30 ms: 30 of 30 ms in an RPC with no server span."
 
 
-def test_explain_of_background_work_names_it() -> None:
-    """An election is not a request, and may be slow, too."""
+def test_explain_describes_background_work() -> None:
     scene = Scene()
     scene.add(
         "kvnode.election", 0, 1500, node="n2", kvnode__shard=3, kvnode__cause="the leader before was FAILED"
     )
-    assert told(scene.spans) == (
-        "Election took 1500 ms on n2: 1500 of 1500 ms without a leader that could serve; the leader before was FAILED."
+    assert explanation(scene.spans) == (
+        "Election took 1500 ms on n2: 1500 of 1500 ms without a leader that could serve; "
+        "the leader before was FAILED."
     )
 
 
-def test_words_of_durations_keep_two_digits() -> None:
-    """Small ones in fractions, large ones whole, very large ones in seconds; a part in the unit of its whole."""
+def test_durations_and_name_lists_are_formatted() -> None:
+    """Short durations keep two significant digits, and a part uses the unit of its total."""
     texts = [
         duration_words(ms * MS) for ms in (0, 0.0001, 0.004, 0.42, 0.999, 3.14, 9.99, 41.4, 9999, 12_345)
     ]
     assert texts == [
-        *("0 ms", "0 ms", "0.004 ms", "0.42 ms", "1.0 ms", "3.1 ms", "10 ms", "41 ms", "9999 ms", "12.3 s"),
+        "0 ms",
+        "0 ms",
+        "0.004 ms",
+        "0.42 ms",
+        "1.0 ms",
+        "3.1 ms",
+        "10 ms",
+        "41 ms",
+        "9999 ms",
+        "12.3 s",
     ]
     assert (of_words(41 * MS, 52 * MS), of_words(400 * MS, 12_000 * MS)) == ("41 of 52 ms", "0.4 of 12.0 s")
     assert [listed(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == [
@@ -361,6 +366,6 @@ def test_words_of_durations_keep_two_digits() -> None:
     ]
 
 
-def test_stage_with_braces_in_its_name_is_told_as_it_is() -> None:
-    """Names come from files."""
+def test_braces_in_stage_name_are_not_interpreted() -> None:
+    """Stage names come from trace files and must not be used as format strings."""
     assert wait_words("GET /users/{id}", "shop", "") == "in GET /users/{id} on shop"

@@ -1,4 +1,4 @@
-"""Reading files of traces and live nodes: rotated, damaged, mixed with other files, or silent."""
+"""Tests reading trace files that are rotated, corrupt or mixed with other files."""
 
 from __future__ import annotations
 
@@ -12,65 +12,68 @@ from tests.support.synthetic_traces import Put, as_line, trace_id_of, usual_puts
 
 
 def _ids(paths: list[Path]) -> tuple[set[str], Reading]:
-    reading = Reading()
-    return {span.trace_id for span in read_files(paths, reading)}, reading
+    status = Reading()
+    return {span.trace_id for span in read_files(paths, status)}, status
 
 
 def test_file_is_read_with_its_rotated_predecessors(tmp_path: Path) -> None:
-    """FILE means FILE, FILE.1, FILE.2, ... FILE.10 in this order, and nothing else beside it."""
+    """FILE stands for FILE, FILE.1, FILE.2 and so on in numeric order, and for no other suffix."""
     for number, suffix in enumerate(("", ".1", ".2", ".10")):
         write(tmp_path / f"traces.jsonl{suffix}", Put().scene(trace_id_of(number)).spans)
     write(tmp_path / "traces.jsonl.bak", Put().scene(trace_id_of(9)).spans)
-    found, reading = _ids([tmp_path / "traces.jsonl"])
+    found, status = _ids([tmp_path / "traces.jsonl"])
     assert found == {trace_id_of(number) for number in range(4)}
-    assert [file.suffix for file in reading.files] == [".jsonl", ".1", ".2", ".10"]
+    assert [file.suffix for file in status.files] == [".jsonl", ".1", ".2", ".10"]
 
 
-def test_directory_is_searched_for_files_of_traces_only(tmp_path: Path) -> None:
-    """A playground's directory holds logs and data too; each node's traces are found by what they hold."""
+def test_directory_is_searched_for_trace_files_only(tmp_path: Path) -> None:
+    """A playground directory also holds logs and data, so trace files are recognized by their content."""
     for name in ("n1", "n2"):
         (tmp_path / name / "data").mkdir(parents=True)
         (tmp_path / name / "log.jsonl").write_text('{"event": "resourceSpans are elsewhere"}\n')
         (tmp_path / name / "data" / "log-1").write_bytes(b"\x00\xff" * 100)
         write(tmp_path / name / "any.name", Put().scene(trace_id_of(int(name[1]))).spans)
-    found, reading = _ids([tmp_path])
+    found, status = _ids([tmp_path])
     assert found == {trace_id_of(1), trace_id_of(2)}
-    assert [file.name for file in reading.files] == ["any.name", "any.name"]
+    assert [file.name for file in status.files] == ["any.name", "any.name"]
 
 
 def test_file_named_twice_is_read_once(tmp_path: Path) -> None:
-    """By name and by its directory: a span counts once anyway, and time is saved."""
     path = write(tmp_path / "traces.jsonl", usual_puts(1))
     assert files_of([path, tmp_path]) == [path]
 
 
-def test_line_that_is_cut_is_skipped_and_counted(tmp_path: Path) -> None:
-    """A writer that died within a write leaves half a line, at the end or, after its next start, in the middle."""
+def test_truncated_line_is_skipped_and_counted(tmp_path: Path) -> None:
+    """A crash during a write leaves a partial line, which ends up mid-file after a restart."""
     first, second = (as_line(Put().scene(trace_id_of(number)).spans) for number in (1, 2))
     path = tmp_path / "traces.jsonl"
     path.write_text(f"{first}\n{first[:100]}\n\n{second}\n{second[:50]}")
-    found, reading = _ids([path])
+    found, status = _ids([path])
     assert found == {trace_id_of(1), trace_id_of(2)}
-    assert reading.damaged_lines == 2
+    assert status.damaged_lines == 2
 
 
-def test_lines_with_other_telemetry_are_passed_over(tmp_path: Path) -> None:
+def test_lines_with_other_telemetry_are_skipped(tmp_path: Path) -> None:
     """A collector may write logs and metrics into the same file."""
     path = tmp_path / "all.jsonl"
     path.write_text(f'{{"resourceLogs": []}}\n{as_line(usual_puts(1))}\n{{"resourceMetrics": []}}\n')
-    found, reading = _ids([path])
-    assert (len(found), reading.damaged_lines) == (1, 0)
+    found, status = _ids([path])
+    assert (len(found), status.damaged_lines) == (1, 0)
 
 
-def test_line_as_the_collectors_file_exporter_writes_it_is_read(tmp_path: Path) -> None:
-    """Its order of fields, its empty ones, and its way with an empty parent."""
+def test_output_of_collector_file_exporter_is_read(tmp_path: Path) -> None:
+    """The OpenTelemetry Collector orders fields differently and writes empty ones, such as the parent id."""
     path = tmp_path / "collector.json"
     path.write_text(
-        '{"resourceSpans":[{"resource":{"attributes":[{"key":"service.name","value":{"stringValue":"kvnode"}},{"key":'
-        '"service.instance.id","value":{"stringValue":"n1"}}]},"scopeSpans":[{"scope":{"name":"kvnode","version":"0.1.0"},"spans":'
-        '[{"traceId":"5b8efff798038103d269b633813fc60c","spanId":"eee19b7ec3c1b174","parentSpanId":"","flags":1,"name":'
-        '"kvapi.v1.KV/Put","kind":2,"startTimeUnixNano":"1544712660000000000","endTimeUnixNano":"1544712661000000000",'
-        '"attributes":[{"key":"kvnode.shard","value":{"intValue":"3"}}],"events":[{"timeUnixNano":"1544712660500000000","name":"e"}],'
+        '{"resourceSpans":[{"resource":{"attributes":['
+        '{"key":"service.name","value":{"stringValue":"kvnode"}},'
+        '{"key":"service.instance.id","value":{"stringValue":"n1"}}]},'
+        '"scopeSpans":[{"scope":{"name":"kvnode","version":"0.1.0"},"spans":'
+        '[{"traceId":"5b8efff798038103d269b633813fc60c","spanId":"eee19b7ec3c1b174",'
+        '"parentSpanId":"","flags":1,"name":"kvapi.v1.KV/Put","kind":2,'
+        '"startTimeUnixNano":"1544712660000000000","endTimeUnixNano":"1544712661000000000",'
+        '"attributes":[{"key":"kvnode.shard","value":{"intValue":"3"}}],'
+        '"events":[{"timeUnixNano":"1544712660500000000","name":"e"}],'
         '"status":{}}]}],"schemaUrl":"https://opentelemetry.io/schemas/1.37.0"}]}\n'
     )
     (span,) = read_files([path], Reading())
@@ -83,8 +86,8 @@ def test_line_as_the_collectors_file_exporter_writes_it_is_read(tmp_path: Path) 
     )
 
 
-def test_path_without_traces_is_refused_by_name(tmp_path: Path) -> None:
-    """What is not there, an empty directory, and a file of something else, each with its own words; an empty file is none."""
+def test_path_without_traces_is_rejected(tmp_path: Path) -> None:
+    """A missing path, an empty directory and an unrelated file fail differently. An empty file is valid."""
     (tmp_path / "empty").mkdir()
     (tmp_path / "log.jsonl").write_text('{"event": "started"}\n')
     (tmp_path / "new.jsonl").touch()

@@ -1,4 +1,4 @@
-"""Spans from OTLP JSON: what the store writes, what others write a little differently, and what is damaged."""
+"""Tests decoding spans from OTLP JSON, including other exporters' variants and corrupt lines."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ from kvctl.traces.span import NotTraces, Span, decode_line
 
 
 class _Collected(SpanExporter):
-    """Keeps what is exported."""
+    """An exporter that keeps the spans in a list."""
 
     def __init__(self) -> None:
         self.spans: list[ReadableSpan] = []
 
     def export(self, spans: Any) -> SpanExportResult:
-        """As an exporter does."""
         self.spans += spans
         return SpanExportResult.SUCCESS
 
@@ -38,8 +37,7 @@ def _decoded(**fields: Any) -> Span:
     return next(decode_line(_line({"traceId": "A" * 32, "spanId": "B" * 16, **fields})))
 
 
-def test_span_that_the_sdk_exports_comes_back_whole() -> None:
-    """Ids, kind, times, attributes, links, status and process survive the way through `kvcommon.otlp_json`."""
+def test_span_round_trips_through_otlp_json() -> None:
     collected = _Collected()
     provider = TracerProvider(resource=Resource({"service.name": "kvnode", "service.instance.id": "n1"}))
     provider.add_span_processor(SimpleSpanProcessor(collected))
@@ -73,8 +71,8 @@ def test_span_that_the_sdk_exports_comes_back_whole() -> None:
     assert (span.failed, span.message, span.error) == (True, "why", "error")
 
 
-def test_span_as_other_exporters_write_it_is_read_alike() -> None:
-    """Enums by name, ids in capitals, numbers as numbers, and fields that are left out, as JSON protobuf allows."""
+def test_span_of_other_exporters_is_decoded() -> None:
+    """Protobuf's JSON mapping allows enum names, unquoted integers and omitted fields. Ids ignore case."""
     span = _decoded(
         kind="SPAN_KIND_CLIENT",
         startTimeUnixNano=5,
@@ -86,16 +84,20 @@ def test_span_as_other_exporters_write_it_is_read_alike() -> None:
     assert (span.service, span.node, dict(span.attributes), span.links) == ("", "", {}, ())
 
 
-def test_span_of_a_kind_that_nobody_knows_is_unspecified() -> None:
-    """OTLP may get more kinds."""
+def test_unknown_span_kind_is_unspecified() -> None:
+    """Future versions of OTLP may add kinds."""
     assert [_decoded(kind=kind).kind for kind in (3, "3", "SERVER", 99, "7x", None)] == [
-        *("client", "client", "server"),
-        *("unspecified", "unspecified", "unspecified"),
+        "client",
+        "client",
+        "server",
+        "unspecified",
+        "unspecified",
+        "unspecified",
     ]
 
 
 def test_span_of_an_application_has_no_node() -> None:
-    """Only what says service.name=kvnode is one of ours, whatever its instance is called."""
+    """Only spans with service.name=kvnode belong to a node, regardless of the instance id."""
     line = _line(
         {"traceId": "a" * 32, "spanId": "b" * 16}, {"service.name": "shop", "service.instance.id": "n1"}
     )
@@ -103,8 +105,7 @@ def test_span_of_an_application_has_no_node() -> None:
     assert (span.node, span.process) == ("", "shop/n1")
 
 
-def test_span_values_of_all_kinds_become_plain_ones() -> None:
-    """Integers as text, lists, maps, and a value that is empty."""
+def test_attribute_values_become_python_values() -> None:
     values = [
         ({"intValue": "7"}, 7),
         ({"doubleValue": 0.5}, 0.5),
@@ -117,8 +118,8 @@ def test_span_values_of_all_kinds_become_plain_ones() -> None:
         assert _decoded(attributes=[{"key": "it", "value": value}]).attributes["it"] == plain
 
 
-def test_span_error_is_the_reason_also_where_no_server_is_to_blame() -> None:
-    """`error.type` where it is, else `db.response.status_code`; OK is none."""
+def test_span_error_falls_back_to_status_code() -> None:
+    """`error.type` takes precedence over `db.response.status_code`, and the status OK is not an error."""
 
     def error(**attributes: str) -> str:
         pairs = [
@@ -142,14 +143,13 @@ def test_span_error_is_the_reason_also_where_no_server_is_to_blame() -> None:
         ({"stringValue": "x"}, None),
     ],
 )
-def test_span_shard_is_a_number_that_a_shard_can_have(value: dict[str, Any], shard: int | None) -> None:
-    """Anything else is as if it were not there."""
+def test_invalid_shard_attribute_is_ignored(value: dict[str, Any], shard: int | None) -> None:
     assert _decoded(attributes=[{"key": "kvnode.shard", "value": value}]).shard == shard
 
 
 @pytest.mark.parametrize("line", ['{"resourceLogs":[]}', "[1]", '"text"', "7", '{"resourceSpans":{}}'])
-def test_line_with_something_else_is_no_traces(line: str) -> None:
-    """Logs and metrics may share a file with traces; they are not damage."""
+def test_line_with_other_json_raises_not_traces(line: str) -> None:
+    """Logs and metrics may share a file with traces, and must not count as corrupt."""
     with pytest.raises(NotTraces):
         decode_line(line)
 
@@ -168,14 +168,13 @@ def test_line_with_something_else_is_no_traces(line: str) -> None:
         "[" * 100_000,
     ],
 )
-def test_line_that_is_damaged_is_said_to_be(line: str) -> None:
-    """Cut lines, missing ids, wrong types, times that are none, halves of characters: a ValueError, never another error."""
+def test_corrupt_line_raises_value_error(line: str) -> None:
     with pytest.raises(ValueError) as raised:
         decode_line(line)
     assert not isinstance(raised.value, NotTraces)
 
 
-def test_line_of_bytes_that_are_no_text_is_damaged() -> None:
-    """As after a crash in the middle of a character."""
+def test_line_with_invalid_utf8_is_corrupt() -> None:
+    """A crash can truncate a line in the middle of a character."""
     with pytest.raises(ValueError):
         decode_line(b'{"resourceSpans":[\xff]}')

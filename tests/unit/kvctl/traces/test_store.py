@@ -1,4 +1,4 @@
-"""The database of spans: what goes in comes out, requests are found, filtered and compared with what is usual."""
+"""Tests storing, filtering and aggregating spans in `TraceStore`."""
 
 from __future__ import annotations
 
@@ -30,19 +30,18 @@ from tests.support.synthetic_traces import (
 
 @pytest.fixture
 def store() -> Iterator[TraceStore]:
-    """Thirty usual puts and a slow one."""
+    """Provide a store with 30 typical puts and one slow put."""
     with TraceStore() as opened:
         opened.add([*usual_puts(30), *slow_put().scene().spans])
         yield opened
 
 
 def chosen(store: TraceStore, found: Filter) -> list[str]:
-    """Trace ids of what a filter lets through, shortened."""
+    """Return the first four digits of the trace id of each request that matches the filter."""
     return sorted(request.trace_id[:4] for request in store.requests(found.where, found.parameters))
 
 
-def test_store_gives_back_what_it_took() -> None:
-    """Attributes of all kinds, links, and an error's words."""
+def test_spans_round_trip_through_store() -> None:
     scene = slow_put().scene()
     scene.add("x", 0, 1, failed=True, links=scene.spans[:2], a=["n1", 2], b=0.5, c=True, d=None, e="é\x1b'")
     with TraceStore() as store:
@@ -52,16 +51,15 @@ def test_store_gives_back_what_it_took() -> None:
         assert {node.span.span_id: node.span for node in trace.walk() if not node.derived} == ids
 
 
-def test_store_takes_each_span_once(store: TraceStore) -> None:
-    """Also within one go; how many were new is told."""
+def test_store_deduplicates_spans(store: TraceStore) -> None:
+    """`add` returns the number of new spans."""
     spans = slow_put().scene(trace_id_of(99)).spans
     assert store.add([*spans, *spans]) == len(spans)
     assert store.add(spans) == 0
     assert store.count() == 32
 
 
-def test_store_describes_a_request_by_what_its_spans_say(store: TraceStore) -> None:
-    """The row that a table shows: the client's duration, the node's name, shard and reason, and the longest part."""
+def test_request_row_combines_client_and_server_spans(store: TraceStore) -> None:
     request = store.requests(limit=1)[0]
     assert (request.trace_id, request.operation, request.consistency) == (TRACE, "put", "strong")
     assert (request.node, request.shard, request.sampled_by, request.error) == ("n1", 3, "slow", "")
@@ -69,8 +67,8 @@ def test_store_describes_a_request_by_what_its_spans_say(store: TraceStore) -> N
     assert (request.worst_stage, request.worst_node, request.worst_ns) == ("fsync", "n2", round(41.6 * MS))
 
 
-def test_store_finds_a_trace_by_the_beginning_of_its_id(store: TraceStore) -> None:
-    """Enough of it, in any case; too little names some of those that begin so; nothing says where to look."""
+def test_store_finds_trace_by_id_prefix(store: TraceStore) -> None:
+    """The match ignores case, and an ambiguous prefix lists some of the candidates."""
     assert store.trace("4BF9").trace_id == TRACE
     with pytest.raises(CliError, match=r"no trace id starts with '4bf8'"):
         store.trace("4bf8")
@@ -80,9 +78,10 @@ def test_store_finds_a_trace_by_the_beginning_of_its_id(store: TraceStore) -> No
         store.trace("")
 
 
-def test_store_knows_what_is_usual(store: TraceStore) -> None:
-    """The medians of sampled requests: the slow one, kept because it was slow, does not count; a stage by its time on the
-    critical path, with 0 for those that did not wait for it.
+def test_typical_durations_are_medians_of_sampled_requests(store: TraceStore) -> None:
+    """The request that was traced because it was slow does not count.
+
+    A stage counts with its time on the critical path, which is 0 for a request that did not wait for it.
     """
     typical = store.typical("put", "strong")
     assert typical is not None
@@ -94,8 +93,8 @@ def test_store_knows_what_is_usual(store: TraceStore) -> None:
     assert store.typical("put", "strong", by_client=False) is None
 
 
-def test_store_without_sampled_requests_takes_what_there_is() -> None:
-    """With all of them slow, that is what is usual; four are too few."""
+def test_typical_falls_back_to_all_requests_if_none_is_sampled() -> None:
+    """At least five requests are needed."""
     for count, usual in ((4, None), (5, 5)):
         with TraceStore() as store:
             for number in range(count):
@@ -105,7 +104,6 @@ def test_store_without_sampled_requests_takes_what_there_is() -> None:
 
 
 def test_store_sums_critical_paths_by_stage_and_node(store: TraceStore) -> None:
-    """Shares of all requests' time, which sum to one, with how many had it."""
     parts = store.paths("sampled_by = 'sampled'")
     assert sum(part["share"] for part in parts) == pytest.approx(1)
     assert parts[0] == {
@@ -119,7 +117,7 @@ def test_store_sums_critical_paths_by_stage_and_node(store: TraceStore) -> None:
 
 
 def test_store_links_a_trace_to_others(store: TraceStore) -> None:
-    """A group commit, in a trace of its own, is found from the write that names it; it is not a request."""
+    """A write finds its group commit, which has its own trace and is not a request."""
     commit = Scene(trace_id_of(77)).add("kvnode.log_batch", 4, 6, node="n1", kvnode__batch__id="n1/3/871")
     store.add([commit])
     assert store.trace(TRACE).related == [commit]
@@ -127,8 +125,7 @@ def test_store_links_a_trace_to_others(store: TraceStore) -> None:
     assert commit.trace_id not in {request.trace_id for request in store.requests("not background")}
 
 
-def test_store_slowest_requests_come_each_in_its_trace(store: TraceStore) -> None:
-    """Also two of one trace, which an application's may have."""
+def test_slowest_includes_several_requests_of_one_trace(store: TraceStore) -> None:
     scene = Scene(trace_id_of(50))
     handler = scene.add("GET /", 0, 300)
     scene.client("Get", 0, 100, handler)
@@ -137,8 +134,7 @@ def test_store_slowest_requests_come_each_in_its_trace(store: TraceStore) -> Non
     assert [round(node.duration_ns / MS) for _, node in store.slowest(limit=3)] == [190, 100, 52]
 
 
-def test_filters_of_the_command_line_hold_all_at_once(store: TraceStore) -> None:
-    """Operation, reason, node, least duration, time, errors, and conditions of one's own."""
+def test_command_line_filters_are_combined_with_and(store: TraceStore) -> None:
     failed = Scene(trace_id_of(0xFFFF0000))
     failed.server(
         "Get", 0, 2, None, "n3", error__type="NO_LEADER", kvnode__sampled_by="failed", kvnode__shard=5
@@ -159,8 +155,7 @@ def test_filters_of_the_command_line_hold_all_at_once(store: TraceStore) -> None
     assert chosen(store, filter_of(min_ms=500)) == []
 
 
-def test_filter_that_is_no_sql_is_refused_in_duckdbs_words(store: TraceStore) -> None:
-    """With the column's name, on one line, and no way into another statement."""
+def test_invalid_sql_filter_reports_duckdb_error_on_one_line(store: TraceStore) -> None:
     with pytest.raises(CliError, match='column "bla" not found') as raised:
         store.requests(filter_of(where="bla > 3").where)
     assert "\n" not in raised.value.message
@@ -168,8 +163,10 @@ def test_filter_that_is_no_sql_is_refused_in_duckdbs_words(store: TraceStore) ->
     assert where_of("node = 'n1'") == ("node = 'n1'",)
 
 
-def test_words_of_the_command_line_are_ids_or_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What exists is a file, even if it looks like an id; hexadecimal digits are an id; the rest is told."""
+def test_arguments_are_split_into_trace_ids_and_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An existing path is a file even if its name looks like a trace id."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "beef").touch()
     assert split(["4bf9", "beef", "a.jsonl", "d/e"]) == (
@@ -180,8 +177,8 @@ def test_words_of_the_command_line_are_ids_or_files(tmp_path: Path, monkeypatch:
         split(["traces"])
 
 
-def test_samples_of_two_leaders_say_which_stage_differs() -> None:
-    """n2 as a leader has the slow disk: the database's samples make the comparison's sentence."""
+def test_samples_of_two_leaders_reveal_differing_stage() -> None:
+    """n2 has a slow disk."""
     with TraceStore() as store:
         store.add(usual_puts(40))
         followers = {"n1": Follower(), "n3": Follower(fsync=0.6, quorum=False)}
@@ -208,15 +205,17 @@ VALUES: st.SearchStrategy[object] = st.recursive(
     max_leaves=8,
 )
 NAMES = (
-    *(
-        "kvnode.stage",
-        "kvnode.shard",
-        "kvnode.attempts",
-        "kvnode.node",
-        "kvnode.batch.id",
-        "kvnode.log.fsync_us",
-    ),
-    *("kvnode.append.network_us", "db.operation.name", "db.system.name", "error.type", "kvnode.nodes.failed"),
+    "kvnode.stage",
+    "kvnode.shard",
+    "kvnode.attempts",
+    "kvnode.node",
+    "kvnode.batch.id",
+    "kvnode.log.fsync_us",
+    "kvnode.append.network_us",
+    "db.operation.name",
+    "db.system.name",
+    "error.type",
+    "kvnode.nodes.failed",
 )
 ATTRIBUTE_VALUES = st.dictionaries(
     st.sampled_from(["intValue", "doubleValue", "stringValue", "arrayValue", "kvlistValue"]),
@@ -244,8 +243,8 @@ SPANS = st.fixed_dictionaries(
 @pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.lists(SPANS, max_size=6), max_size=3), st.sampled_from(["kvnode", "shop", ""]))
-def test_store_of_whatever_a_file_holds_answers(lines: list[list[object]], service: str) -> None:
-    """Damaged and hostile files: what cannot be read is counted, and everything else can be asked for."""
+def test_store_handles_arbitrary_file_content(lines: list[list[object]], service: str) -> None:
+    """Every request that can be read from a corrupt or hostile file can be listed and explained."""
     texts = []
     for spans in lines:
         resource = {"attributes": [{"key": "service.name", "value": {"stringValue": service}}]}

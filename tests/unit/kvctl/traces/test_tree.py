@@ -1,4 +1,4 @@
-"""Trees of spans: parents, clocks, what is derived, what is missing, and how much stages explain."""
+"""Tests building span trees: nesting, clock skew, derived spans, missing spans and stage coverage."""
 
 from __future__ import annotations
 
@@ -15,17 +15,16 @@ from tests.support.synthetic_traces import EPOCH_NS, MS, Follower, Put, Scene, s
 
 
 def find(trace: Trace, stage: str, where: str | None = None) -> Node:
-    """The first node of a stage."""
+    """Return the first tree node of `stage`, optionally only on the cluster node `where`."""
     return next(node for node in trace.walk() if node.stage == stage and where in (None, node.where))
 
 
 def at_ms(node: Node) -> tuple[float, float]:
-    """When it began and ended, in the scene's milliseconds."""
+    """Return the start and the end in milliseconds since EPOCH_NS."""
     return round((node.start_ns - EPOCH_NS) / MS, 3), round((node.end_ns - EPOCH_NS) / MS, 3)
 
 
-def test_tree_of_a_put_has_every_span_once_in_its_place() -> None:
-    """Client, call, server, stages; each child within its parent, in the order of their begins."""
+def test_tree_of_put_has_every_span_once_in_order() -> None:
     scene = Put().scene()
     trace = build(scene.spans)
     assert [root.stage for root in trace.roots] == ["client"]
@@ -38,7 +37,7 @@ def test_tree_of_a_put_has_every_span_once_in_its_place() -> None:
 
 
 def test_tree_derives_the_network_from_durations_alone() -> None:
-    """The call's time that is not the server's was spent on the way; where clocks agree, each way's own."""
+    """The part of the call outside the server span is network time."""
     trace = build(Put(network=2.0).scene().spans)
     call = find(trace, "client.call")
     ways = [child for child in call.children if child.stage == "network"]
@@ -48,8 +47,8 @@ def test_tree_derives_the_network_from_durations_alone() -> None:
 
 
 @pytest.mark.parametrize("skew_ms", [-4000, -1.5, 1.5, 250, 86_400_000])
-def test_tree_of_a_node_whose_clock_is_wrong_is_as_if_it_were_right(skew_ms: float) -> None:
-    """The server's span is moved into the middle of the call, and all that this node did moves with it."""
+def test_tree_corrects_clock_skew(skew_ms: float) -> None:
+    """The server span and its descendants are shifted to the middle of the call."""
     right = build(Put(network=2.0).scene().spans)
     wrong = build(Put(network=2.0).scene(skew_ms={"n1": skew_ms}).spans)
     assert [(node.stage, *at_ms(node)) for node in wrong.walk()] == [
@@ -57,8 +56,8 @@ def test_tree_of_a_node_whose_clock_is_wrong_is_as_if_it_were_right(skew_ms: flo
     ]
 
 
-def test_tree_of_a_stage_with_several_children_guesses_no_network() -> None:
-    """A vote came from here, another from n2: nobody knows when that one was asked for."""
+def test_stage_with_several_children_gets_no_network_spans() -> None:
+    """The time at which the vote of n2 was requested is unknown."""
     scene = Scene()
     prepare = scene.stage("prepare", 0, 20, scene.server("Txn", 0, 20, None, "n1"), node="n1")
     scene.add("prepare", 1, 9, prepare, node="n1")
@@ -66,8 +65,8 @@ def test_tree_of_a_stage_with_several_children_guesses_no_network() -> None:
     assert [node.stage for node in build(scene.spans).walk()] == ["server", "prepare", "prepare", "prepare"]
 
 
-def test_tree_of_clocks_that_differ_a_little_keeps_what_fits() -> None:
-    """A child that lies within its parent is not moved: then the difference may be the network's."""
+def test_child_that_fits_its_parent_is_not_shifted() -> None:
+    """The asymmetry may come from the network and not from clock skew."""
     trace = build(Put(network=2.0).scene(skew_ms={"n1": 0.5}).spans)
     ways = [
         child.duration_ns / MS for child in find(trace, "client.call").children if child.stage == "network"
@@ -75,8 +74,8 @@ def test_tree_of_clocks_that_differ_a_little_keeps_what_fits() -> None:
     assert ways == pytest.approx([1.5, 0.5])
 
 
-def test_tree_of_skewed_nodes_in_a_chain_moves_each_into_its_parent() -> None:
-    """n1 forwards to n2, both clocks are wrong in other directions: still nested."""
+def test_tree_corrects_skew_along_forwarding_chain() -> None:
+    """n1 forwards to n2, and their clocks are off in opposite directions."""
     scene = Scene(skew_ms={"n1": 700, "n2": -300})
     root = scene.client("Put", 0, 20)
     call = scene.stage("client.call", 0, 20, root)
@@ -97,8 +96,8 @@ def test_tree_of_skewed_nodes_in_a_chain_moves_each_into_its_parent() -> None:
     assert server.where == "n2"
 
 
-def test_tree_of_a_call_that_was_given_up_leaves_the_server_where_it_was() -> None:
-    """A node that works on after its caller's deadline ends later, and its clock is not wrong for that."""
+def test_server_span_that_outlives_timed_out_call_is_not_shifted() -> None:
+    """A node may keep working after the caller's deadline, so a later end does not imply clock skew."""
     scene = Scene()
     root = scene.client("Put", 0, 50)
     call = scene.stage("client.call", 0, 50, root)
@@ -106,8 +105,8 @@ def test_tree_of_a_call_that_was_given_up_leaves_the_server_where_it_was() -> No
     assert at_ms(find(build(scene.spans), "server")) == (1, 400)
 
 
-def test_tree_of_a_quorum_tells_what_the_follower_did() -> None:
-    """On its way, behind earlier writes, writing, in fsync, and on its way back; only what fell into the leader's wait."""
+def test_quorum_is_broken_into_follower_stages() -> None:
+    """Only the parts that overlap the leader's quorum wait are included."""
     follower = Follower(network=2, wal_queue=3, write=1, fsync=5)
     trace = build(Put(fsync=0.4, followers={"n2": follower}).scene().spans)
     quorum = find(trace, "quorum")
@@ -120,12 +119,13 @@ def test_tree_of_a_quorum_tells_what_the_follower_did() -> None:
     }
     assert parts == pytest.approx({"wal_queue": 3, "wal_write": 6, "fsync": 5})
     ways = [node.duration_ns / MS for node in append.children if node.stage == "network"]
-    assert ways == pytest.approx([0.5, 1])  # half of the way there fell into the leader's own write
+    # Half of the outbound network time overlaps the leader's own WAL write.
+    assert ways == pytest.approx([0.5, 1])
     assert append.end_ns == quorum.end_ns
 
 
-def test_tree_of_a_quorum_asks_the_follower_that_completed_it() -> None:
-    """With five replicas two followers count: the last of them decides, and it is named."""
+def test_quorum_uses_follower_that_completed_it() -> None:
+    """With five replicas the quorum needs two followers, and the later one completes it."""
     followers = {"n2": Follower(fsync=2), "n3": Follower(fsync=4), "n4": Follower(fsync=9, quorum=False)}
     scene = Put(followers=followers).scene()
     spans = [
@@ -143,13 +143,13 @@ def test_tree_of_a_quorum_asks_the_follower_that_completed_it() -> None:
 
 
 def test_tree_of_a_quorum_without_appends_stays_a_leaf() -> None:
-    """The followers' answers may have been forgotten."""
+    """The append spans may have been dropped."""
     spans = [span for span in Put().scene().spans if span.name != "append"]
     assert find(build(spans), "quorum").children == []
 
 
 def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
-    """A stage that names only its batch: the batch's span, of another trace, knows the rest."""
+    """The stage has only the batch id. The fsync time comes from the batch's span in another trace."""
     scene = Put(write=1, fsync=4).scene()
     spans = [
         replace(span, attributes={"kvnode.stage": "wal_write", "kvnode.batch.id": "n1/3/871"})
@@ -174,7 +174,10 @@ def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
 
 
 def _batched(batch_in: Scene, operation_in: Scene) -> None:
-    """Two operations of one RPC: it takes 1 to 9 ms on n1, the other operation's trace has the Batch; this one 2 to 4 ms."""
+    """Add two puts that share one Batch RPC, which runs on n1 from 1 to 9 ms.
+
+    `batch_in` gets the first put and the RPC. `operation_in` gets the second put, which runs from 2 to 4 ms.
+    """
     first = batch_in.client("Put", 0, 10)
     batch_in.stage("client.call", 0, 10, first, kvnode__batch__id="c1/5", kvnode__batch__size=2)
     rpc = batch_in.client("Batch", 0, 10, first, kvnode__batch__id="c1/5")
@@ -187,7 +190,7 @@ def _batched(batch_in: Scene, operation_in: Scene) -> None:
 
 @pytest.mark.parametrize("skew_ms", [0, 5000])
 def test_tree_of_a_coalesced_operation_shows_the_rest_of_its_batch(skew_ms: float) -> None:
-    """The RPC is in another trace, and found by its id: what it took beyond the operation was no network."""
+    """The RPC is found in another trace by its batch id. Its remaining time is not network time."""
     other = Scene(trace_id_of(7), {"n1": skew_ms})
     scene = Scene(skew_ms={"n1": skew_ms})
     _batched(other, scene)
@@ -200,8 +203,8 @@ def test_tree_of_a_coalesced_operation_shows_the_rest_of_its_batch(skew_ms: floa
     assert "Batch" in [span.name for span in trace.related]
 
 
-def test_tree_with_the_batch_itself_sets_it_beside_the_operation() -> None:
-    """The first operation's trace has the RPC as a child; the operation does not wait for it twice."""
+def test_batch_rpc_in_same_trace_is_concurrent() -> None:
+    """The RPC is a child of the first operation, whose wait must not count twice."""
     scene = Scene()
     _batched(scene, scene)
     trace = build(scene.spans)
@@ -212,7 +215,7 @@ def test_tree_with_the_batch_itself_sets_it_beside_the_operation() -> None:
 
 
 def test_tree_of_a_batch_nests_its_operations_in_their_stage() -> None:
-    """Operations without a trace of their own are children of the RPC; they ran in its stage `batch_ops`."""
+    """Operations without their own trace are children of the RPC and belong in its `batch_ops` stage."""
     scene = Scene()
     server = scene.server("Batch", 0, 10, None, "n1")
     scene.stages(server, "n1", 0, {"admission": 1, "batch_ops": 8, "reply": 1})
@@ -225,7 +228,7 @@ def test_tree_of_a_batch_nests_its_operations_in_their_stage() -> None:
 
 
 def test_tree_with_missing_parents_has_several_roots() -> None:
-    """Without the client's file, and with a lost server span: the longest is first, and what is missing is counted."""
+    """The client's spans and the server span are missing. The longest root comes first."""
     scene = Put().scene()
     server = next(span for span in scene.spans if span.kind == "server")
     known = [span for span in scene.spans if span.node and span is not server]
@@ -236,15 +239,13 @@ def test_tree_with_missing_parents_has_several_roots() -> None:
     assert trace.requests() == []
 
 
-def test_tree_of_the_nodes_view_begins_with_the_server() -> None:
-    """What live nodes tell: no client."""
+def test_tree_without_client_spans_starts_at_server() -> None:
     trace = build(Put(by_client=False).scene().spans)
     assert [request.stage for request in trace.requests()] == ["server"]
 
 
 @pytest.mark.parametrize("parents", [("b", "a"), ("a", "b")])
-def test_tree_of_spans_that_are_each_others_parents_ends(parents: tuple[str, str]) -> None:
-    """Damaged data: every span is there once, and nothing runs in circles."""
+def test_tree_tolerates_parent_cycles(parents: tuple[str, str]) -> None:
     spans = [
         Span("t", span_id, parent_id, span_id, "internal", 0, 1)
         for span_id, parent_id in zip(("a", "b"), parents, strict=True)
@@ -253,14 +254,14 @@ def test_tree_of_spans_that_are_each_others_parents_ends(parents: tuple[str, str
     assert sorted(node.span.span_id for node in trace.walk()) == ["a", "b"]
 
 
-def test_tree_of_spans_that_came_twice_has_each_once() -> None:
-    """A node's memory and its file overlap."""
+def test_tree_deduplicates_spans() -> None:
+    """A node's in-memory spans and its trace file overlap."""
     spans = Put().scene().spans
     assert len(list(build(spans + spans).walk())) == len(list(build(spans).walk()))
 
 
-def test_requests_within_an_application_are_found_each() -> None:
-    """An application's handler that asks three times: three requests, the longest first; the handler is none."""
+def test_each_request_in_application_trace_is_found() -> None:
+    """The requests are sorted longest first, and the application's handler is not one of them."""
     scene = Scene()
     handler = scene.add("GET /cart", 0, 30)
     for at, length in ((0, 2), (5, 9), (20, 4)):
@@ -270,8 +271,8 @@ def test_requests_within_an_application_are_found_each() -> None:
     assert trace.roots[0].stage == "application"
 
 
-def test_related_spans_are_found_by_link_time_and_place() -> None:
-    """The group commit by its id, the replication by its link, the election by shard and time, the stall by node and time."""
+def test_related_spans_are_found_by_link_time_and_node() -> None:
+    """Elections match by shard and time, stalls and group commits by node and time, and applies by link."""
     scene = Scene()
     root = scene.server("Put", 0, 100, None, "n1")
     scene.stages(root, "n1", 0, {"leader_wait": 50, "wal_queue": 20, "wal_write": 25, "reply": 5})
@@ -293,14 +294,12 @@ def test_related_spans_are_found_by_link_time_and_place() -> None:
     assert trace.related == wanted
 
 
-def test_coverage_of_a_put_is_whole_in_client_and_node() -> None:
-    """Queue, call and pause explain the client's time, the stages the node's."""
+def test_coverage_of_put_is_complete_on_client_and_node() -> None:
     found = coverage(build(slow_put().scene().spans))
     assert [(one.node.stage, round(one.share, 6)) for one in found] == [("client", 1), ("server", 1)]
 
 
-def test_coverage_without_a_stage_says_how_much_is_left() -> None:
-    """A gap, an overlap, and what lies outside do not count."""
+def test_coverage_excludes_gaps_overlaps_and_overhang() -> None:
     scene = Scene()
     server = scene.server("Put", 0, 10, None, "n1")
     scene.stage("admission", 0, 4, server, node="n1")
@@ -311,8 +310,7 @@ def test_coverage_without_a_stage_says_how_much_is_left() -> None:
     assert one.share == pytest.approx(0.6)
 
 
-def test_coverage_of_a_client_counts_no_stages_of_nodes() -> None:
-    """A client's operation that consists of nothing is not explained."""
+def test_coverage_of_client_without_stages_is_zero() -> None:
     scene = Scene()
     scene.client("Get", 0, 10)
     (one,) = coverage(build(scene.spans))

@@ -1,4 +1,4 @@
-"""Waterfalls: rows, bars, and that they fit whatever terminal there is."""
+"""Tests the terminal waterfall of `kvctl trace show`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.synthetic_traces import MS, Scene, slow_put
 
 
 def drawn(width: int, *, color: bool = False) -> list[str]:
-    """The picture of a slow put, line by line."""
+    """Return the lines of the waterfall of a slow put."""
     out = io.StringIO()
     console = Console(file=out, width=width, force_terminal=color, color_system="standard" if color else None)
     console.print(draw(build(slow_put().scene().spans), width))
@@ -23,7 +23,7 @@ def drawn(width: int, *, color: bool = False) -> list[str]:
 
 @pytest.mark.parametrize("width", [40, 59, 60, 80, 200])
 def test_waterfall_fits_its_terminal(width: int) -> None:
-    """No line is longer than the terminal is wide, and every span has its line, its node and its time."""
+    """At any width, each span keeps its line, its node and its duration."""
     lines = drawn(width)
     assert all(cell_len(line) <= width for line in lines)
     assert len(lines) == 1 + 17
@@ -33,8 +33,7 @@ def test_waterfall_fits_its_terminal(width: int) -> None:
     assert "0 … 52 ms" in lines[0]
 
 
-def test_waterfall_nests_spans_and_marks_what_ran_beside() -> None:
-    """Children are indented; an append has a sign."""
+def test_waterfall_indents_children_and_marks_concurrent_spans() -> None:
     lines = drawn(100)
     indents = {
         line.split()[0]: len(line) - len(line.lstrip()) for line in lines if not line.lstrip().startswith("∥")
@@ -43,8 +42,8 @@ def test_waterfall_nests_spans_and_marks_what_ran_beside() -> None:
     assert [line.split()[1] for line in lines if line.lstrip().startswith("∥")] == ["append"]
 
 
-def test_waterfall_rows_say_what_was_waited_for() -> None:
-    """Self times on the critical path sum to the request's duration; what took no time has no row."""
+def test_waterfall_critical_times_sum_to_request_duration() -> None:
+    """Stages without duration have no row."""
     shown = rows(build(slow_put().scene().spans))
     assert sum(row.critical_ns for row in shown) == shown[0].duration_ns
     assert next(row.critical_ns for row in shown if row.name == "fsync" and row.where == "n2") == round(
@@ -53,8 +52,7 @@ def test_waterfall_rows_say_what_was_waited_for() -> None:
     assert "wal_queue" not in [row.name for row in shown]
 
 
-def test_waterfall_of_an_error_shows_its_reason() -> None:
-    """In red, with its name."""
+def test_waterfall_shows_error_reason_in_red() -> None:
     scene = Scene()
     root = scene.client("Get", 0, 10, error__type="NO_LEADER")
     scene.stage("client.call", 0, 10, root)
@@ -66,8 +64,8 @@ def test_waterfall_of_an_error_shows_its_reason() -> None:
     assert "\x1b[31mGet ! NO_LEADER" in out.getvalue()
 
 
-def test_waterfall_of_a_large_batch_counts_most_of_its_operations() -> None:
-    """Five are drawn, the one that was waited for among them; a program gets all."""
+def test_waterfall_collapses_large_batch() -> None:
+    """The slowest operation is among the five that are drawn. Without a limit, all rows are returned."""
     scene = Scene()
     server = scene.server("Batch", 0, 100, None, "n1")
     scene.stages(server, "n1", 0, {"batch_ops": 99, "reply": 1})
@@ -89,8 +87,7 @@ def test_waterfall_of_a_large_batch_counts_most_of_its_operations() -> None:
     assert [row.name for row in rows(trace)].count("Put") == 40
 
 
-def test_waterfall_of_names_with_control_characters_is_harmless() -> None:
-    """A trace is somebody else's text: nothing in it commands the terminal, or is markup."""
+def test_waterfall_escapes_control_characters_and_markup() -> None:
     scene = Scene()
     scene.add("evil\x1b[2J[bold]x[/bold]\n", 0, 10)
     out = io.StringIO()
@@ -113,5 +110,5 @@ def test_waterfall_of_names_with_control_characters_is_harmless() -> None:
     ],
 )
 def test_bar_shows_begin_and_end(start: int, duration: int, drawing: str) -> None:
-    """Ten characters for a hundred; what is short is visible, what is late is in the last one."""
+    """Very short spans stay visible, and spans that end too late are clipped to the last cell."""
     assert bar(start, duration, 100, 10) == drawing
