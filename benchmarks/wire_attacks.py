@@ -23,12 +23,12 @@ from typing import Any
 import uvloop
 
 import kvwire
-from tests.wire.abuse import SETTLED, Cut, Methods, raid
+from tests.wire.abuse import SETTLED, ConnectionClosed, Methods, connect_attacker
 from tests.wire.pairs import HOST, path
-from tests.wire.test_attacks_floods import CUT_OFF, IN_TURN
+from tests.wire.test_attacks_floods import ABUSIVE_FLOODS, LEGAL_FLOODS
 from tests.wire.test_attacks_headers import COSTLY, preface_of
 
-FLOODS = CUT_OFF | IN_TURN | COSTLY
+FLOODS = ABUSIVE_FLOODS | LEGAL_FLOODS | COSTLY
 FACTOR_MAX = 2.0
 INCREASE_MS_MAX = 12.0
 """Three time slices of the kernel's scheduler, because three processes may share two cores."""
@@ -53,11 +53,11 @@ async def attack(report: Report, port: int, name: str) -> None:
     """Send a flood until the process is killed, and reconnect whenever the server cuts it off."""
     report(None)
     while True:
-        with contextlib.suppress(OSError, Cut):
-            async with raid(port, preface_of(name) if name in COSTLY else SETTLED) as raider:
+        with contextlib.suppress(OSError, ConnectionClosed):
+            async with connect_attacker(port, preface_of(name) if name in COSTLY else SETTLED) as attacker:
                 for part in FLOODS[name]():
-                    await raider.send(part)
-                await raider.end()
+                    await attacker.send(part)
+                await attacker.end()
         await asyncio.sleep(RECONNECT_S)
 
 

@@ -1,7 +1,7 @@
-"""Both sans-I/O cores back to back in memory, with an account of the windows that is kept by somebody else than them.
+"""An in-memory harness that connects kvwire's sans-I/O client and server cores.
 
-Nothing here knows how the cores count: `Flow` reads the frames that a side sends and the WINDOW_UPDATE and SETTINGS that were
-delivered to it before, and says whether it may have sent them.
+`Flow` checks flow control independently of the cores. It compares the frames that a side sends with the
+WINDOW_UPDATE and SETTINGS frames that were delivered to that side before.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ TRAILERS = encode(b"grpc-status", b"0")
 
 
 def message_of(received: tuple[int, bytes]) -> bytes:
-    """A message that was not compressed."""
+    """Return the body of a received message, and assert that it is not compressed."""
     compressed, message = received
     assert not compressed
     return message
@@ -50,7 +50,10 @@ def take_output(connection: Connection[Any]) -> bytes:
 
 
 def read_now(inbox: MessageQueue) -> bytes | None:
-    """The next message of an inbox, None where there is none; never waits, but for the turns that it gives to others."""
+    """Return the next queued message, or None if there is none, without an event loop.
+
+    `MessageQueue.get()` may yield once for fairness, so its coroutine is stepped up to twice.
+    """
     if inbox.is_empty:
         return None
     reading = inbox.get()
@@ -59,11 +62,11 @@ def read_now(inbox: MessageQueue) -> bytes | None:
             reading.send(None)
         except StopIteration as result:
             return message_of(result.value)
-    raise AssertionError("an inbox with messages made its reader wait")
+    raise AssertionError("get() blocked although the queue is not empty")
 
 
 class ServedStream(Stream):
-    """A call as the server's core sees it: what came is kept until the test reads it."""
+    """A server-side stream that buffers received messages until the test reads them."""
 
     def __init__(self, connection: ServerConnection, stream_id: int, message_size_max: int) -> None:
         super().__init__(connection, stream_id, message_size_max)
@@ -74,55 +77,51 @@ class ServedStream(Stream):
         self.reset: tuple[int | None, str] | None = None
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
-        """The call begins."""
         self.head = head
         self.remote_ended = ended
         self.ended = ended
 
     def on_request_too_large(self, error: HeadersTooLarge, ended: bool) -> None:
-        """Refused at once, as a server does."""
+        """Reject the call with RESOURCE_EXHAUSTED, as the real server does."""
         self.remote_ended = ended
         self.answer_end(b"8")
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """Kept until it is read."""
         if not self.local_ended:
             self.inbox.put(compressed, message)
 
     def on_end(self) -> None:
-        """The caller has sent everything."""
         assert not self.ended, "a stream ended twice"
         self.ended = True
 
     def on_refused(self, refused: MessageRefused) -> None:
-        """Ends the call, as a server does."""
+        """End the call with RESOURCE_EXHAUSTED, as the real server does."""
         self.refused = refused
         self.answer_end(b"8")
 
     def on_reset(self, code: int | None, why: str) -> None:
-        """The caller has gone."""
         assert self.reset is None, "a stream was reset twice"
         self.reset = (code, why)
         self.close()
 
     def on_local_end(self) -> None:
-        """Nobody needs the rest of the request."""
+        """Close the stream, and reset it if the client has not finished its request."""
         if not self.remote_ended:
             self.connection.put(frames.rst_stream(self.id, frames.NO_ERROR))
         self.close()
 
     def answer_head(self) -> None:
-        """Sends the initial metadata."""
+        """Send the response headers."""
         self.connection.put(self.connection.header_frames(self.id, RESPONSE, 0))
 
     def answer_end(self, status: bytes = b"0") -> None:
-        """Ends the call with a status."""
+        """Send trailers with the given status, unless the stream has already ended."""
         if not self.is_closed and not self.local_ended:
             block = encode(b"grpc-status", status)
             self.end(self.connection.header_frames(self.id, block, frames.END_STREAM))
 
     def close(self) -> None:
-        """Forgets what was not read."""
+        """Close the stream and drop its unread messages."""
         was_closed = self.is_closed
         super().close()
         if not was_closed:
@@ -130,7 +129,7 @@ class ServedStream(Stream):
 
 
 class Caller:
-    """What a client's stream tells about its call."""
+    """A fake client call that records the callbacks of its `ClientStream`."""
 
     is_cancelled_when_forgotten = False
 
@@ -142,36 +141,32 @@ class Caller:
         self.unprocessed = False
 
     def begin(self, connection: ClientConnection, message_size_max: int = 4 << 20) -> ClientStream:
-        """Opens the stream, and sends the headers."""
+        """Open the stream and send the request headers."""
         stream = self.stream = ClientStream(connection, self, message_size_max)  # type: ignore[arg-type]
         self.inbox = MessageQueue(stream)
         connection.put(connection.header_frames(stream.id, REQUEST, 0))
         return stream
 
     def time_remaining(self) -> None:
-        """There is no deadline."""
+        """Return None, because the call has no deadline."""
 
     def on_initial(self, head: ResponseHead) -> None:
-        """The initial metadata are here."""
         assert self.initial is None
         self.initial = head
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """A response."""
-        assert self.status is None, "a message after the end"
+        assert self.status is None, "a message arrived after the status"
         assert self.inbox is not None
         self.inbox.put(compressed, message)
 
     def on_status(self, status: Status) -> None:
-        """The end."""
         assert self.status is None, "a call ended twice"
         self.status = status
 
     def on_writable(self) -> None:
-        """What was written has left."""
+        """Do nothing, because no writer ever waits."""
 
     def on_unprocessed(self, stream: ClientStream, status: Status) -> None:
-        """No server has looked at the call."""
         assert not self.unprocessed
         self.unprocessed = True
 
@@ -182,36 +177,36 @@ def server_core(
     streams_max: int = 1024,
     accept: Callable[[ServerConnection, int], Any] | None = None,
 ) -> tuple[ServerConnection, MemoryQuota]:
-    """A server's connection of its own, and the sum that it is counted in."""
-    holders: list[Connection[Any]] = []
-    memory = MemoryQuota(memory_bytes, holders)
+    """Return a server connection and the memory quota that it alone uses."""
+    users: list[Connection[Any]] = []
+    memory = MemoryQuota(memory_bytes, users)
     made = accept or (lambda connection, stream_id: ServedStream(connection, stream_id, message_size_max))
     connection = ServerConnection(memory, METADATA_BYTES, streams_max, PING_INTERVAL_S, made)
-    holders.append(connection)
+    users.append(connection)
     return connection, memory
 
 
 def client_core(on_change: Callable[[], None] = lambda: None) -> ClientConnection:
-    """A client's connection."""
+    """Return a client connection."""
     return ClientConnection(METADATA_BYTES, on_change)
 
 
 def feed(core: Connection[Any], data: bytes, now: float) -> None:
-    """Bytes arrive, and the core goes on with them until all are looked at."""
+    """Deliver `data` to a core and resume the core until it has processed all of it."""
     core.receive(data, now)
     while core.has_more:
         core.resume(now)
 
 
 class FrameReader:
-    """Cuts bytes into frames: (kind, flags, stream, payload)."""
+    """An incremental parser that splits bytes into (kind, flags, stream, payload) tuples."""
 
     def __init__(self, preface: bytes = b"") -> None:
         self._preface = len(preface)
         self._rest = b""
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
-        """The frames that end in these bytes."""
+        """Yield the frames that `data` completes."""
         skipped = min(self._preface, len(data))
         self._preface -= skipped
         self._rest += data[skipped:]
@@ -228,7 +223,7 @@ class FrameReader:
 
 
 class Flow:
-    """What one side may send: its peer's windows as they were delivered to it, less what it sent."""
+    """A flow-control checker that tracks the send windows of one side from the frames on the wire."""
 
     def __init__(self, preface: bytes, peer_preface: bytes) -> None:
         self._sent = FrameReader(preface)
@@ -237,10 +232,11 @@ class Flow:
         self.frame_size = 16_384
         self.streams: dict[int, int] = {}
         self._settings: list[bytes] = []
-        """Delivered, and not acknowledged yet: until then what they replace may still hold (RFC 9113, 6.5.3)."""
+        """SETTINGS that are delivered but not yet acknowledged, and so may not apply yet (RFC 9113 §6.5.3).
+        """
 
     def on_received(self, data: bytes) -> None:
-        """Bytes were delivered to the side."""
+        """Update the windows from bytes that were delivered to this side."""
         for kind, flags, stream, payload in self._received.feed(data):
             if kind == frames.WINDOW_UPDATE:
                 increment = int.from_bytes(payload, "big")
@@ -263,45 +259,43 @@ class Flow:
                 self.frame_size = value
 
     def on_sent(self, data: bytes) -> None:
-        """Bytes left the side."""
+        """Assert that the bytes that this side sent respect the windows and the frame size."""
         for kind, flags, stream, payload in self._sent.feed(data):
             if kind == frames.SETTINGS and flags & frames.ACK:
                 self._apply(self._settings.pop(0))
-            assert len(payload) <= self.frame_size, "a frame larger than the peer permits"
+            assert len(payload) <= self.frame_size, "a frame exceeds the peer's maximum frame size"
             if kind == frames.DATA:
                 self.connection -= len(payload)
                 self.streams[stream] = self.streams.get(stream, self.initial) - len(payload)
-                assert self.connection >= 0, "more data than the connection's window"
-                assert not payload or self.streams[stream] >= 0, (
-                    f"more data than the window of stream {stream}"
-                )
+                assert self.connection >= 0, "DATA exceeds the connection window"
+                assert not payload or self.streams[stream] >= 0, f"DATA exceeds the window of stream {stream}"
 
 
 class Pair:
-    """A client's and a server's core, and the bytes between them."""
+    """A client core and a server core, with the bytes in flight between them."""
 
     def __init__(self, message_size_max: int = 4 << 20) -> None:
         self.server, self.memory = server_core(message_size_max)
         self.client = client_core()
         self.now = 0.0
-        self._underway = {"server": bytearray(), "client": bytearray()}
+        self._in_flight = {"server": bytearray(), "client": bytearray()}
         self._flows = {"server": Flow(frames.PREFACE, b""), "client": Flow(b"", frames.PREFACE)}
-        # Named by who receives: the bytes to the server are sent by the client.
+        # These dictionaries are keyed by the receiver: "server" holds what the client sends.
         self._cores: dict[str, Connection[Any]] = {"server": self.server, "client": self.client}
 
     def collect(self) -> None:
-        """What both sides have put is under way, and within the windows."""
+        """Put the output of both cores in flight, and check it against the windows."""
         for receiver, sender in (("server", self.client), ("client", self.server)):
             data = take_output(sender)
             self._flows[receiver].on_sent(data)
-            self._underway[receiver] += data
+            self._in_flight[receiver] += data
 
     def deliver(self, receiver: str, size: int) -> None:
-        """Up to so many bytes arrive."""
+        """Deliver up to `size` bytes to `receiver`."""
         self.collect()
-        underway = self._underway[receiver]
-        data = bytes(underway[:size])
-        del underway[:size]
+        in_flight = self._in_flight[receiver]
+        data = bytes(in_flight[:size])
+        del in_flight[:size]
         other = "client" if receiver == "server" else "server"
         self._flows[other].on_received(data)
         self.now += 0.25
@@ -309,13 +303,13 @@ class Pair:
             feed(self._cores[receiver], data, self.now)
         self.collect()
 
-    def underway(self, receiver: str) -> int:
-        """Bytes that have not arrived yet."""
+    def in_flight(self, receiver: str) -> int:
+        """Return the number of bytes in flight to `receiver`."""
         self.collect()
-        return len(self._underway[receiver])
+        return len(self._in_flight[receiver])
 
     def settle(self) -> None:
-        """Everything arrives."""
-        while self.underway("server") or self.underway("client"):
+        """Deliver bytes in both directions until none are in flight."""
+        while self.in_flight("server") or self.in_flight("client"):
             self.deliver("server", 1 << 20)
             self.deliver("client", 1 << 20)

@@ -1,11 +1,13 @@
-"""A server under attack, with the attackers and a well-behaved client on the same event loop and the virtual clock.
+"""A harness that runs a server, its attackers and a well-behaved client on one event loop.
 
-    async with siege.attacked():
-        code = await siege.send(parts)
-
-Fairness is counted, not timed. No turn of the event loop may make more than `WORK_PER_TURN_MAX` function calls, and each call
-of the well-behaved client must complete within `TURNS_PER_CALL_MAX` turns. Together these bound how long that client waits.
+The harness measures fairness by counting, on the virtual clock. No loop iteration may make more than
+`WORK_PER_ITERATION_MAX` function calls, and each call of the well-behaved client must complete within
+`ITERATIONS_PER_CALL_MAX` iterations. Together these limits bound how long that client waits.
 `benchmarks/wire_attacks.py` measures the resulting latencies.
+
+Example:
+    async with harness.under_attack():
+        code = await harness.send(parts)
 """
 
 from __future__ import annotations
@@ -40,21 +42,24 @@ from tests.wire.pairs import (
 )
 
 MIB = 1024 * 1024
-WORK_PER_TURN_MAX = 15_000
-"""Calls of Python and C functions: three times what 64 frames cause, since a connection may get two batches in one turn."""
+WORK_PER_ITERATION_MAX = 15_000
+"""The limit on Python and C function calls in one loop iteration.
+
+It is three times the cost of 64 frames, because a connection may process two batches in one iteration.
+"""
 WORK_PER_CALL_IN_FLIGHT = 30
-"""The allowance on top of that. Closing a connection or changing its settings touches each of its calls in one turn."""
-DRAIN_TURNS = 50
-"""The turns after an attack that are still counted, so that they include the closing of its connections."""
-FLOOD_TURNS = 25
-TURNS_PER_CALL_MAX = 10
+"""The extra allowance per call in flight, since a close or a settings change visits every call at once."""
+DRAIN_ITERATIONS = 50
+"""The iterations still counted after an attack, so that closing its connections is included."""
+FLOOD_ITERATIONS = 25
+ITERATIONS_PER_CALL_MAX = 10
 BYSTANDER_PAUSE_S = 1e-4
 ATTACK_S_MAX = 0.05
-"""A guard in virtual seconds: 5,000 turns of the event loop."""
+"""The timeout of an attack in virtual seconds, which equals 5,000 loop iterations."""
 
 
 class Methods:
-    """One method for each way in which an attacker may make a server wait."""
+    """RPC handlers, one for each way in which an attacker can make a server wait."""
 
     def __init__(self) -> None:
         self.never = asyncio.Event()
@@ -65,28 +70,28 @@ class Methods:
         return request
 
     async def big(self, request: bytes, context: Context) -> bytes:
-        """As many bytes as asked for."""
+        """Return the requested number of bytes."""
         body = self.bodies.get(request)
         if body is None:
             body = self.bodies[request] = bytes(int(request))
         return body
 
     async def wait(self, request: bytes, context: Context) -> bytes:
-        """Never answers."""
+        """Block until the call is cancelled."""
         await self.never.wait()
         return b""
 
-    async def deaf(self, requests: object, context: Context) -> AsyncIterator[bytes]:
-        """Never reads."""
+    async def never_read(self, requests: object, context: Context) -> AsyncIterator[bytes]:
+        """Send one response and never read a request."""
         yield b"here"
         await self.never.wait()
 
     async def count(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
-        """Reads everything."""
+        """Return the number of requests."""
         return b"%d" % sum([1 async for _ in requests])
 
     async def endless(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
-        """Never ends; messages of as many bytes as asked for."""
+        """Send an endless stream of messages of the requested size."""
         part = bytes(int(request))
         while True:
             yield part
@@ -97,7 +102,7 @@ class Methods:
             "Echo": unary_unary(self.echo),
             "Big": unary_unary(self.big),
             "Wait": unary_unary(self.wait),
-            "Deaf": stream_stream(self.deaf),
+            "Deaf": stream_stream(self.never_read),
             "Count": stream_unary(self.count),
             "Endless": unary_stream(self.endless),
         }
@@ -106,7 +111,7 @@ class Methods:
         return server
 
 
-class Cut(Exception):
+class ConnectionClosed(Exception):
     """The server has closed an attacker's connection."""
 
 
@@ -125,7 +130,7 @@ class AbusiveClient:
                 self._tail = (self._tail + data)[-4096:]
 
     async def stop_reading(self) -> None:
-        """The server's bytes stay in the sockets."""
+        """Stop reading, so that the server's output backs up in the sockets."""
         assert self._reading is not None
         reading = self._reading
         self._reading = None
@@ -133,28 +138,27 @@ class AbusiveClient:
         await asyncio.gather(reading, return_exceptions=True)
 
     async def send(self, *parts: bytes) -> None:
-        """Sends. Raises `Cut`."""
+        """Send `parts`. Raise `ConnectionClosed` if the server has closed the connection."""
         try:
             await self._loop.sock_sendall(self._sock, b"".join(parts))
         except OSError:
-            raise Cut from None
+            raise ConnectionClosed from None
         await asyncio.sleep(0)
         if self._reading is not None and self._reading.done():
-            raise Cut
+            raise ConnectionClosed
 
     async def end(self) -> int | None:
-        """Waits until the server has hung up; the code of its GOAWAY."""
+        """Wait until the server closes the connection. Return the code of its GOAWAY, if any."""
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._read())
         await self._reading
-        place = self._tail.rfind(b"\x07\x00\x00\x00\x00\x00")
-        is_last = place >= 3 and place + 6 + int.from_bytes(self._tail[place - 3 : place], "big") == len(
+        offset = self._tail.rfind(b"\x07\x00\x00\x00\x00\x00")
+        is_last = offset >= 3 and offset + 6 + int.from_bytes(self._tail[offset - 3 : offset], "big") == len(
             self._tail
         )
-        return int.from_bytes(self._tail[place + 10 : place + 14], "big") if is_last else None
+        return int.from_bytes(self._tail[offset + 10 : offset + 14], "big") if is_last else None
 
     async def close(self) -> None:
-        """Hangs up."""
         if self._reading is not None:
             await self.stop_reading()
         self._sock.close()
@@ -164,8 +168,8 @@ SETTLED = h2.PREFACE + h2.settings() + h2.settings_ack()
 
 
 @contextlib.asynccontextmanager
-async def raid(port: int, first: bytes = SETTLED) -> AsyncIterator[AbusiveClient]:
-    """An attacker's connection, its preface sent."""
+async def connect_attacker(port: int, first: bytes = SETTLED) -> AsyncIterator[AbusiveClient]:
+    """Open an attacker's connection and send `first` on it."""
     sock = socket.socket()
     sock.setblocking(False)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -174,13 +178,13 @@ async def raid(port: int, first: bytes = SETTLED) -> AsyncIterator[AbusiveClient
     except BaseException:
         sock.close()
         raise
-    raider = AbusiveClient(sock)
+    attacker = AbusiveClient(sock)
     try:
         if first:
-            await raider.send(first)
-        yield raider
+            await attacker.send(first)
+        yield attacker
     finally:
-        await raider.close()
+        await attacker.close()
 
 
 @contextlib.contextmanager
@@ -207,20 +211,20 @@ async def running(*attacks: Awaitable[Any]) -> AsyncIterator[list[asyncio.Future
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _turns(count: int) -> None:
+async def _run_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-class Siege:
+class AttackHarness:
     """A started server, and the counts that show how an attack affects it."""
 
     def __init__(self, clock: VirtualClock, server: kvwire.Server, port: int) -> None:
         self.server = server
         self.port = port
         self.address = f"{HOST}:{port}"
-        self.turns = 0
-        self.held_bytes_max = 0
+        self.iterations = 0
+        self.buffered_bytes_max = 0
         self._clock = clock
         self._work = 0
         self._work_max = 0
@@ -230,18 +234,18 @@ class Siege:
         if event in ("call", "c_call"):
             self._work += 1
 
-    def _on_turn(self) -> None:
-        self.turns += 1
+    def _on_iteration(self) -> None:
+        self.iterations += 1
         self._work_max = max(self._work_max, self._work)
         if self._clock.jobs:
-            self._wait_for_unpackers()
-        # The handlers of a closed connection unwind one turn after their calls have ended.
+            self._wait_for_decompression()
+        # The handlers of a closed connection unwind one iteration after their calls have ended.
         self._work = -WORK_PER_CALL_IN_FLIGHT * max(self.server.in_flight, self._in_flight_before)
         self._in_flight_before = self.server.in_flight
-        self.held_bytes_max = max(self.held_bytes_max, self.server.buffered_bytes)
+        self.buffered_bytes_max = max(self.buffered_bytes_max, self.server.buffered_bytes)
 
-    def _wait_for_unpackers(self) -> None:
-        """Block until the server's threads are idle, so that the work of a turn does not depend on their speed."""
+    def _wait_for_decompression(self) -> None:
+        """Block until the decompression threads are idle, so that the counts do not depend on their speed."""
         barrier = threading.Barrier(DECOMPRESSION_THREADS)
         futures.wait([self.server.unpackers.submit(barrier.wait) for _ in range(DECOMPRESSION_THREADS)])
 
@@ -260,35 +264,37 @@ class Siege:
     async def send(
         self, parts: Iterable[bytes], *, preface: bytes = SETTLED, reads: bool = True
     ) -> int | None:
-        """Send `parts` on a new connection until the server closes it. Return the code of the server's GOAWAY, if any."""
-        async with raid(self.port, preface) as raider:
+        """Send `parts` on a new connection until the server closes it. Return its GOAWAY code, if any."""
+        async with connect_attacker(self.port, preface) as attacker:
             if not reads:
-                await raider.stop_reading()
-            with contextlib.suppress(Cut):
+                await attacker.stop_reading()
+            with contextlib.suppress(ConnectionClosed):
                 for part in self._uncounted(parts):
-                    await raider.send(part)
-            return await raider.end()
+                    await attacker.send(part)
+            return await attacker.end()
 
     async def flood(self, parts: Iterable[bytes], *, preface: bytes = SETTLED) -> None:
-        """Send `parts` on a new connection for `FLOOD_TURNS` turns, and assert that the server tolerates them."""
+        """Send `parts` for `FLOOD_ITERATIONS` iterations, and assert that the connection stays open."""
         async with running(self.send(parts, preface=preface)) as (sending,):
-            await _turns(FLOOD_TURNS)
+            await _run_iterations(FLOOD_ITERATIONS)
             assert not sending.done(), f"the server ended the flood with the code {sending.result()}"
 
     @contextlib.asynccontextmanager
-    async def attacked(self, work_per_turn_max: float = WORK_PER_TURN_MAX) -> AsyncIterator[None]:
-        """Assert that a well-behaved client is served during the block, and that the attack leaves nothing behind.
+    async def under_attack(
+        self, work_per_iteration_max: float = WORK_PER_ITERATION_MAX
+    ) -> AsyncIterator[None]:
+        """Assert that a well-behaved client is served during the block, and that the attack leaks nothing.
 
-        An infinite `work_per_turn_max` turns the counting of work off, which is slow while memory is traced.
+        An infinite `work_per_iteration_max` disables the counting of work, which is slow under tracemalloc.
         """
-        turns_per_call: list[int] = []
-        is_over = False
+        iterations_per_call: list[int] = []
+        stopped = False
 
         async def call_repeatedly() -> None:
-            while not is_over:
-                began = self.turns
+            while not stopped:
+                began = self.iterations
                 assert await echo(b"bystander") == b"bystander"
-                turns_per_call.append(self.turns - began)
+                iterations_per_call.append(self.iterations - began)
                 await asyncio.sleep(BYSTANDER_PAUSE_S)
 
         async with kvwire.insecure_channel(self.address) as channel:
@@ -296,26 +302,26 @@ class Siege:
             await soon(echo(b"connect"))
             bystander = asyncio.ensure_future(call_repeatedly())
             gc.collect()  # The finalizers of earlier tests must not count as work.
-            self._clock.on_turn = self._on_turn
-            if work_per_turn_max < math.inf:
+            self._clock.on_iteration = self._on_iteration
+            if work_per_iteration_max < math.inf:
                 sys.setprofile(self._count_work)
             try:
                 async with asyncio.timeout(ATTACK_S_MAX):
                     yield
-                    await _turns(DRAIN_TURNS)
+                    await _run_iterations(DRAIN_ITERATIONS)
             finally:
                 sys.setprofile(None)
-                is_over = True
+                stopped = True
                 await soon(bystander)
-        assert max(turns_per_call) <= TURNS_PER_CALL_MAX, (
-            f"a call of the well-behaved client took {max(turns_per_call)} turns"
+        assert max(iterations_per_call) <= ITERATIONS_PER_CALL_MAX, (
+            f"a call of the well-behaved client took {max(iterations_per_call)} loop iterations"
         )
-        assert self._work_max <= work_per_turn_max, (
-            f"one turn of the event loop made {self._work_max} function calls"
+        assert self._work_max <= work_per_iteration_max, (
+            f"one loop iteration made {self._work_max} function calls"
         )
-        await self.assert_nothing_is_left()
+        await self.assert_no_leaks()
 
-    async def assert_nothing_is_left(self) -> None:
+    async def assert_no_leaks(self) -> None:
         """Assert that the server holds no bytes, calls or handler tasks once all clients have gone."""
         await eventually(lambda: not self.server.connections)
         await asyncio.sleep(0.01)
@@ -324,12 +330,12 @@ class Siege:
 
 
 @contextlib.asynccontextmanager
-async def besieged(clock: VirtualClock) -> AsyncIterator[Siege]:
+async def attack_harness(clock: VirtualClock) -> AsyncIterator[AttackHarness]:
     """Run a server of `Methods` for the duration of a block."""
     server = Methods().server()
     port = server.add_insecure_port(f"{HOST}:0")
     await server.start()
     try:
-        yield Siege(clock, server, port)
+        yield AttackHarness(clock, server, port)
     finally:
         await server.stop(None)

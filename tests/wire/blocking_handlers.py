@@ -1,4 +1,4 @@
-"""Handlers that wait to be cancelled, of all four kinds, and what a caller sees of a call that it cancelled."""
+"""Handlers of all four RPC kinds that block until they are cancelled, and assertions on cancellation."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ StatusCode = grpc.StatusCode
 KINDS = ["unary_unary", "unary_stream", "stream_unary", "stream_stream"]
 
 
-class Stage:
-    """Handlers of all kinds that say when they began and how they ended, and wait in between."""
+class BlockingHandlers:
+    """Handlers that report when they start and how they end, and block in between."""
 
     def __init__(self) -> None:
         self.started: asyncio.Queue[str] = asyncio.Queue()
@@ -60,7 +60,10 @@ class Stage:
         return request
 
     async def open(self, rig: Rig) -> dict[str, Callable[..., Any]]:
-        """By kind, what begins a call; "echo" shows that the connection goes on."""
+        """Serve the handlers and return a function per RPC kind that starts a call.
+
+        The extra entry "echo" lets a test check that the connection still works.
+        """
         channel = await rig.open(
             unary_unary=unary_unary(self.unary_unary),
             unary_stream=unary_stream(self.unary_stream),
@@ -78,12 +81,12 @@ class Stage:
 
 
 async def result(call: Any) -> Any:
-    """The answer, or what reading says."""
+    """Return the response of a unary call, or the next message of a streaming call."""
     return await (call.read() if hasattr(call, "read") else call)
 
 
 async def assert_cancelled(call: Any) -> None:
-    """The caller's view of a call that it cancelled."""
+    """Assert that the client sees `call` as cancelled."""
     with pytest.raises(asyncio.CancelledError):
         await soon(result(call))
     assert call.done()
@@ -95,7 +98,7 @@ async def assert_cancelled(call: Any) -> None:
 
 
 async def assert_unwound(rig: Rig, ended: asyncio.Queue[str]) -> None:
-    """A handler that read when its call ended was cancelled where it read. On grpcio the stream may have ended before."""
+    """Assert that a handler was cancelled in its read. On grpcio, the request stream may end first."""
     how = await soon(ended.get())
     if how == "complete" and rig.pair.server.name == GRPCIO:
         how = await soon(ended.get())

@@ -1,4 +1,4 @@
-"""Certificates for tests, made once: an authority, a server "localhost", a client with and one without alternative names."""
+"""Test certificate authorities, with cached certificates for a server and a client."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ CLIENT_NAMES = ("client-1.test", "10.0.0.1")
 
 
 class Pair(NamedTuple):
-    """A private key and its certificate's chain, in PEM."""
+    """A private key and its certificate chain, both in PEM."""
 
     key: bytes
     chain: bytes
 
 
 def pair(certificate: trustme.LeafCert) -> Pair:
-    """A certificate as gRPC takes it."""
+    """Convert a trustme certificate to the form that gRPC accepts."""
     return Pair(
         certificate.private_key_pem.bytes(), b"".join(part.bytes() for part in certificate.cert_chain_pems)
     )
 
 
 class Authority:
-    """A certificate authority, and certificates of it."""
+    """A certificate authority that issues test certificates."""
 
     def __init__(self) -> None:
         self.ca = trustme.CA()
         self.root = self.ca.cert_pem.bytes()
 
     def issue(self, name: str, *names: str, common_name: str | None = None) -> Pair:
-        """A certificate for these names."""
+        """Issue a certificate with the given subject alternative names."""
         return pair(self.ca.issue_cert(name, *names, common_name=common_name))
 
     def issue_without_names(self, common_name: str) -> Pair:
-        """A certificate that has a common name and no alternative ones, which trustme cannot make."""
+        """Issue a certificate with only a common name, which trustme cannot do."""
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.datetime.now(datetime.UTC)
         certificate = (
@@ -63,22 +63,22 @@ class Authority:
 
     @functools.cached_property
     def server(self) -> Pair:
-        """A server's certificate."""
+        """The certificate of a server named `SERVER_NAME`."""
         return self.issue(SERVER_NAME)
 
     @functools.cached_property
     def client(self) -> Pair:
-        """A client's certificate, with a common name and with alternative names."""
+        """A client certificate with both a common name and subject alternative names."""
         return self.issue(*CLIENT_NAMES, common_name="the client")
 
 
 @functools.cache
 def authority() -> Authority:
-    """The authority that all trust."""
+    """Return the CA that the tests trust."""
     return Authority()
 
 
 @functools.cache
-def stranger() -> Authority:
-    """An authority that nobody trusts."""
+def untrusted_authority() -> Authority:
+    """Return a CA that the tests do not trust."""
     return Authority()

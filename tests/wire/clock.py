@@ -1,10 +1,11 @@
 """A virtual clock for an event loop that uses real loopback sockets.
 
-The clock jumps to the next timer when nothing else can happen: no callback is ready, no socket has an event, the kernel has no
-segment in flight, and no executor job is running. A timeout therefore expires after everything that the timeout waits for has
-had its chance, however busy the machine is, and waiting costs no real time.
+The clock jumps to the next timer when nothing else can happen: no callback is ready, no socket has an event,
+the kernel has no segment in flight, and no executor job is running. A timeout therefore expires only after
+all pending work has run, however busy the machine is, and waiting costs no real time.
 
-The clock cannot see other processes or the threads of grpcio. Tests that involve them use the real clock (see conftest.py).
+The clock cannot see other processes or the threads of grpcio. Tests that involve them use the real clock (see
+conftest.py).
 """
 
 from __future__ import annotations
@@ -18,30 +19,30 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch
 
-TURN_S = 1e-5
-"""The virtual duration of one turn of the event loop. Timers must also expire while a task polls without a pause."""
+ITERATION_S = 1e-5
+"""The virtual duration of one loop iteration. It lets timers expire while a task is busy polling."""
 TOLERANCE_S = 0.02
-"""The virtual time that `takes` allows for the turns around the expected timers."""
+"""The virtual time that `takes` allows for the loop iterations around the expected timers."""
 GUARD_S_VIRTUAL = 10.0
 GUARD_S_REAL = 60.0
 POLL_S = 0.001
 TCP_LISTEN = 10
 TCP_INFO = struct.Struct("BxB21xI116xI80xI")
-"""The fields state, retransmits, unacked, notsent_bytes and snd_wnd of `struct tcp_info` (Linux 5.4 or newer)."""
+"""The fields state, retransmits, unacked, notsent_bytes and snd_wnd of `struct tcp_info` (Linux 5.4+)."""
 
 Events = list[tuple[selectors.SelectorKey, int]]
 
 
 class VirtualClock:
-    """The time of one of asyncio's selector event loops."""
+    """A replacement for the clock of an asyncio selector event loop."""
 
     def __init__(self, loop: Any) -> None:
         self.waits_for_threads = True
-        """Whether the clock stands still while an executor job is running."""
-        self.on_turn: Callable[[], None] = lambda: None
-        """Called between two turns of the event loop."""
+        """If True, the clock stands still while an executor job is running."""
+        self.on_iteration: Callable[[], None] = lambda: None
+        """A callback that runs between two loop iterations."""
         self.jobs: set[asyncio.Future[Any]] = set()
-        """The executor jobs that have not ended."""
+        """The executor jobs that are still running."""
         self._loop = loop
         self._now: float = loop.time()
         self._selector = loop._selector
@@ -67,7 +68,7 @@ class VirtualClock:
         return self._now
 
     def stall(self, seconds: float) -> None:
-        """Advance the time without running the event loop, as a callback that computes for that long does."""
+        """Advance the time without running the event loop, to imitate a slow callback."""
         self._now += seconds
 
     def _run_in_executor(self, *arguments: Any) -> asyncio.Future[Any]:
@@ -78,16 +79,16 @@ class VirtualClock:
 
     def _register(self, *arguments: Any) -> selectors.SelectorKey:
         key: selectors.SelectorKey = self._real_register(*arguments)
-        # A congestion control that paces, such as BBR, delays segments by real time, and TCP_INFO would not show them.
+        # Pacing congestion control, such as BBR, delays segments in real time, invisibly to TCP_INFO.
         with _borrowed(key.fd) as sock:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         return key
 
     def _select(self, timeout: float | None) -> Events:
-        self.on_turn()
+        self.on_iteration()
         if self.jobs and self.waits_for_threads:
             return self._real_select(0 if timeout == 0 else None)
-        self._now += TURN_S
+        self._now += ITERATION_S
         events = self._real_select(0)
         if events or timeout == 0:
             return events
@@ -98,8 +99,8 @@ class VirtualClock:
         return []
 
     def _wait_for_kernel(self) -> Events:
-        """Return the first events that segments in flight cause, or no events once all segments have arrived."""
-        # Loopback delivers in order, so this byte arrives after the FIN or RST of a socket that is already closed.
+        """Wait for the segments in flight. Return the first events they cause, or none once all arrived."""
+        # Loopback delivers in order, so this byte arrives after the FIN or RST of any closed socket.
         self._probe_sender.send(b"x")
         self._probe_receiver.recv(1)
         while sum(map(_has_segments_in_flight, self._selector.get_map())):
@@ -110,7 +111,7 @@ class VirtualClock:
 
 @contextlib.contextmanager
 def _borrowed(descriptor: int) -> Iterator[socket.socket]:
-    """Wrap a descriptor without owning it. Ignore the error that a TCP option causes on another kind of socket."""
+    """Wrap a descriptor without owning it, and ignore errors from TCP options on non-TCP sockets."""
     sock = socket.socket(fileno=descriptor)
     try:
         with contextlib.suppress(OSError):
@@ -120,14 +121,13 @@ def _borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def _has_segments_in_flight(descriptor: int) -> bool:
-    """Return whether a socket waits for an acknowledgement, or has bytes that the kernel is about to send.
+    """Return whether a socket waits for an acknowledgement or has bytes that the kernel is about to send.
 
-    A retransmission or a closed window means that the peer accepts nothing more.
+    A retransmission or a closed window means that the peer accepts no more data.
     """
     with _borrowed(descriptor) as sock:
-        sock.setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1
-        )  # This sends a delayed acknowledgement now.
+        # TCP_QUICKACK sends a delayed acknowledgement immediately.
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
         state, retransmits, unacked, unsent_bytes, window_bytes = TCP_INFO.unpack(info)
         return (
@@ -155,7 +155,10 @@ async def eventually(condition: Callable[[], object]) -> None:
 
 @contextlib.contextmanager
 def takes(seconds_min: float, seconds_max: float | None = None) -> Iterator[None]:
-    """Assert the virtual duration of a block: exactly `seconds_min`, or a range. On the real clock nothing is asserted."""
+    """Assert that a block takes `seconds_min` virtual seconds, or up to `seconds_max` if that is given.
+
+    On the real clock, nothing is asserted.
+    """
     loop = asyncio.get_running_loop()
     began = loop.time()
     yield

@@ -1,8 +1,8 @@
-"""The fixtures of the conformance suite: see pairs.py for how to use them.
+"""Fixtures of the gRPC conformance suite. pairs.py explains how to use them.
 
-A test runs on the virtual clock (clock.py) unless one of its parameters is grpcio or it uses the fixture `real_clock`. On the
-real clock a test must pass however long any step takes. A test that needs something to happen before a timeout expires uses the
-fixture `virtual_clock`, and is then not parametrized with grpcio.
+A test runs on the virtual clock (clock.py) unless one of its parameters is grpcio or it uses the fixture
+`real_clock`. On the real clock, a test must pass however long any step takes. A test that needs something to
+happen before a timeout expires uses the fixture `virtual_clock`, and is then not parametrized with grpcio.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.wire.abuse import Siege, besieged
+from tests.wire.abuse import AttackHarness, attack_harness
 from tests.wire.clock import VirtualClock
 from tests.wire.pairs import GRPCIO, PAIRS, WIRES, Pair, Rig, names, opened
 
@@ -22,7 +22,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize `pair` with each pairing, and `server_wire` and `client_wire` with each transport."""
     for argument, choices in (("pair", PAIRS), ("server_wire", WIRES), ("client_wire", WIRES)):
         if argument in metafunc.fixturenames:
-            # The first choice is grpcio alone. It checks the test rather than kvwire, so the second tier runs it.
+            # The first choice is grpcio alone. It checks the test rather than kvwire, so it is marked slow.
             cases = [pytest.param(choices[0], marks=pytest.mark.slow), *choices[1:]]
             count = 1 if "virtual_clock" in metafunc.fixturenames else len(cases)
             metafunc.parametrize(argument, cases[-count:], ids=names(choices)[-count:])
@@ -53,13 +53,13 @@ def real_clock() -> None:
 
 @pytest_asyncio.fixture
 async def rig(pair: Pair) -> AsyncIterator[Rig]:
-    """Servers and channels of each pairing, closed after the test."""
+    """Provide a rig for each pairing, and close its servers and channels after the test."""
     async with opened(pair) as made:
         yield made
 
 
 @pytest_asyncio.fixture
-async def siege(virtual_clock: VirtualClock) -> AsyncIterator[Siege]:
+async def harness(virtual_clock: VirtualClock) -> AsyncIterator[AttackHarness]:
     """Start a kvwire server for an attack."""
-    async with besieged(virtual_clock) as made:
+    async with attack_harness(virtual_clock) as made:
         yield made

@@ -1,6 +1,7 @@
-"""HTTP/2 as bytes: frames and header fields, built one by one so that a test can also build wrong ones.
+"""Builders for raw HTTP/2 frames, HPACK header fields and gRPC messages.
 
-Owns the encoder; nothing here checks what it is asked for. Strings are latin-1, as header fields are.
+The builders do not validate their arguments, so that tests can build invalid frames. Strings are encoded as
+Latin-1.
 """
 
 from __future__ import annotations
@@ -61,13 +62,13 @@ PRIORITISED = 0x20
 
 WINDOW = 65_535
 FRAME_SIZE = 16_384
-"""The payload of a frame that everybody must accept."""
+"""The maximum frame payload that every HTTP/2 peer must accept."""
 
 Fields = Sequence[tuple[str, str]]
 
 
 class Frame(NamedTuple):
-    """One frame as it was read; `fields` is the whole header block where the frame ended one."""
+    """A received frame. If it completes a header block, `fields` holds the whole decoded block."""
 
     type: int
     flags: int
@@ -77,17 +78,17 @@ class Frame(NamedTuple):
 
     @property
     def ends_stream(self) -> bool:
-        """Whether nothing follows on this stream."""
+        """True if the frame carries END_STREAM."""
         return self.type in (DATA, HEADERS) and bool(self.flags & END_STREAM)
 
     @property
     def number(self) -> int:
-        """The error code of RST_STREAM and GOAWAY, the increment of WINDOW_UPDATE."""
+        """The error code of a RST_STREAM or GOAWAY frame, or the increment of a WINDOW_UPDATE frame."""
         return int.from_bytes(self.payload[4:8] if self.type == GOAWAY else self.payload[:4], "big")
 
     @property
     def last_stream(self) -> int:
-        """The last stream a GOAWAY speaks of."""
+        """The last stream id of a GOAWAY frame."""
         return int.from_bytes(self.payload[:4], "big") & 0x7FFFFFFF
 
     def __str__(self) -> str:
@@ -96,61 +97,54 @@ class Frame(NamedTuple):
 
 
 def frame(kind: int, flags: int = 0, stream: int = 0, payload: bytes = b"") -> bytes:
-    """One frame of any kind."""
+    """Build a frame of any type."""
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
 def data(stream: int, payload: bytes = b"", *, end: bool = False, padding: int | None = None) -> bytes:
-    """A DATA frame."""
     if padding is not None:
         payload = bytes([padding]) + payload + bytes(padding)
     return frame(DATA, (END_STREAM if end else 0) | (PADDED if padding is not None else 0), stream, payload)
 
 
 def headers(stream: int, block: bytes, *, end: bool = False, flags: int = END_HEADERS) -> bytes:
-    """A HEADERS frame around an encoded block; what is too long for it goes into CONTINUATION frames."""
+    """Build a HEADERS frame from an encoded block, with CONTINUATION frames if the block is too large."""
     if len(block) > FRAME_SIZE and flags == END_HEADERS:
         return b"".join(cut(block, stream, FRAME_SIZE, end=end))
     return frame(HEADERS, flags | (END_STREAM if end else 0), stream, block)
 
 
 def rst(stream: int, code: int = CANCEL) -> bytes:
-    """A RST_STREAM frame."""
     return frame(RST_STREAM, 0, stream, struct.pack(">I", code))
 
 
 def settings(values: dict[int, int] | None = None) -> bytes:
-    """A SETTINGS frame."""
     return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *item) for item in (values or {}).items()))
 
 
 def settings_ack() -> bytes:
-    """The answer to the peer's SETTINGS."""
     return frame(SETTINGS, ACK)
 
 
 def ping(payload: bytes = b"12345678", *, ack: bool = False) -> bytes:
-    """A PING frame."""
     return frame(PING, ACK if ack else 0, 0, payload)
 
 
 def goaway(last_stream: int, code: int = NO_ERROR, text: bytes = b"") -> bytes:
-    """A GOAWAY frame."""
     return frame(GOAWAY, 0, 0, struct.pack(">II", last_stream, code) + text)
 
 
 def window_update(stream: int, increment: int) -> bytes:
-    """A WINDOW_UPDATE frame."""
     return frame(WINDOW_UPDATE, 0, stream, struct.pack(">I", increment))
 
 
 def integer(value: int, prefix: int, pattern: int = 0) -> bytes:
-    """An integer of HPACK in `prefix` bits, below the bits of `pattern`."""
-    most = (1 << prefix) - 1
-    if value < most:
+    """Encode an HPACK integer with a prefix of `prefix` bits. `pattern` supplies the high bits."""
+    prefix_max = (1 << prefix) - 1
+    if value < prefix_max:
         return bytes([pattern | value])
-    out = bytearray([pattern | most])
-    value = value - most
+    out = bytearray([pattern | prefix_max])
+    value = value - prefix_max
     while value >= 128:
         out.append(value & 127 | 128)
         value >>= 7
@@ -158,11 +152,11 @@ def integer(value: int, prefix: int, pattern: int = 0) -> bytes:
 
 
 def string(text: str, *, huffman: bool = False) -> bytes:
-    """A string of HPACK."""
+    """Encode an HPACK string literal."""
     raw = text.encode("latin-1")
     if not huffman:
         return integer(len(raw), 7) + raw
-    # The code's table is the one thing of HPACK that is not worth a second copy.
+    # Reuse the Huffman table of the hpack package rather than copy it.
     from hpack.huffman import HuffmanEncoder
     from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
@@ -171,38 +165,39 @@ def string(text: str, *, huffman: bool = False) -> bytes:
 
 
 def literal(name: str, value: str, *, remember: bool = False, huffman: bool = False) -> bytes:
-    """A header field in full; `remember` puts it into the peer's dynamic table."""
+    """Encode a literal header field. With `remember`, the peer adds it to its dynamic table."""
     return bytes([0x40 if remember else 0]) + string(name, huffman=huffman) + string(value, huffman=huffman)
 
 
 def indexed(index: int) -> bytes:
-    """A header field by its place in the tables: 1 to 61 are static, 62 is the newest remembered one."""
+    """Encode an indexed header field. Indexes 1 to 61 are static, and 62 is the newest dynamic entry."""
     return integer(index, 7, 0x80)
 
 
 def table_size(size: int) -> bytes:
-    """An update of the dynamic table's size, at the head of a block."""
+    """Encode a dynamic table size update, which belongs at the start of a header block."""
     return integer(size, 5, 0x20)
 
 
 def block(fields: Iterable[tuple[str, str]], *, huffman: bool = False) -> bytes:
-    """A header block of literal fields, which leaves the peer's table alone."""
+    """Encode a header block of literal fields that does not change the peer's dynamic table."""
     return b"".join(literal(name, value, huffman=huffman) for name, value in fields)
 
 
 def cut(block_bytes: bytes, stream: int, size: int, *, end: bool = False) -> list[bytes]:
-    """A header block as HEADERS and CONTINUATION frames of at most `size` octets each."""
+    """Split a header block into HEADERS and CONTINUATION frames of at most `size` bytes each."""
     parts = [block_bytes[at : at + size] for at in range(0, len(block_bytes), size)] or [b""]
     frames = [headers(stream, parts[0], end=end, flags=0 if len(parts) > 1 else END_HEADERS)]
-    for place, part in enumerate(parts[1:], 2):
-        frames.append(frame(CONTINUATION, END_HEADERS if place == len(parts) else 0, stream, part))
+    for number, part in enumerate(parts[1:], 2):
+        frames.append(frame(CONTINUATION, END_HEADERS if number == len(parts) else 0, stream, part))
     return frames
 
 
 def request_fields(path: str, extra: Fields = (), /, **changes: str | None) -> list[tuple[str, str]]:
-    """The header fields of a gRPC request.
+    """Return the header fields of a gRPC request.
 
-    A change is named as the field is, `_` for `-`, pseudo-header fields without their colon; None leaves the field out.
+    Each keyword in `changes` overrides a field, and None removes it. Write `_` for `-`, and omit the colon of
+    a pseudo-header.
     """
     fields = {
         ":method": "POST",
@@ -224,31 +219,31 @@ def request_fields(path: str, extra: Fields = (), /, **changes: str | None) -> l
 def request(
     stream: int, path: str, extra: Fields = (), /, *, end: bool = False, **changes: str | None
 ) -> bytes:
-    """The HEADERS frame of a gRPC request."""
+    """Build the HEADERS frame of a gRPC request."""
     return headers(stream, block(request_fields(path, extra, **changes)), end=end)
 
 
 def response(
     stream: int, extra: Fields = (), *, status: str = "200", content_type: str | None = "application/grpc"
 ) -> bytes:
-    """The first HEADERS frame of a gRPC response."""
+    """Build the initial HEADERS frame of a gRPC response."""
     kind = [("content-type", content_type)] if content_type is not None else []
     return headers(stream, block([(":status", status), *kind, *extra]))
 
 
 def trailers(stream: int, status: int | str = 0, message: str | None = None, extra: Fields = ()) -> bytes:
-    """The last HEADERS frame of a gRPC response."""
+    """Build the trailers of a gRPC response."""
     text = [("grpc-message", message)] if message is not None else []
     return headers(stream, block([("grpc-status", str(status)), *text, *extra]), end=True)
 
 
 def trailers_only(stream: int, status: int | str, message: str | None = None, extra: Fields = ()) -> bytes:
-    """A gRPC response in one HEADERS frame."""
+    """Build a Trailers-Only gRPC response."""
     text = [("grpc-message", message)] if message is not None else []
     first = [(":status", "200"), ("content-type", "application/grpc"), ("grpc-status", str(status))]
     return headers(stream, block([*first, *text, *extra]), end=True)
 
 
 def message(body: bytes = b"", *, flag: int = 0, length: int | None = None) -> bytes:
-    """A gRPC message with its prefix of five octets."""
+    """Build a gRPC message with its five-byte prefix."""
     return struct.pack(">BI", flag, len(body) if length is None else length) + body

@@ -1,7 +1,12 @@
-"""What an implementation makes of frames, in a word, so that tables of cases can say what it ought to be.
+"""Helpers for table-driven tests that send raw frames to a server and classify its reaction.
 
-The words: "OK" or a gRPC status's number; "HTTP n"; "RST n"; "GOAWAY n" where the connection is closed after a GOAWAY of that
-code, "CLOSED" where there was none; "IGNORED" where nothing happens and the connection goes on; "HANGS" is never right.
+An outcome is one of these strings:
+
+- "OK", or the number of another gRPC status.
+- "HTTP n" or "RST n" for an HTTP status or a stream reset.
+- "GOAWAY n" or "CLOSED" if the server closed the connection with or without a GOAWAY.
+- "IGNORED" if nothing happened and the connection still works.
+- "HANGS" or "NO STATUS", which are never correct.
 """
 
 from __future__ import annotations
@@ -15,43 +20,43 @@ from tests.wire import raw
 from tests.wire.pairs import Wire
 
 REFUSED = frozenset({"13", "RST 1", "RST 2", "HTTP 400", "GOAWAY 1"})
-"""A malformed request may be refused in any of these ways."""
+"""The outcomes with which a server may reject a malformed request."""
 
 
 class Case(NamedTuple):
-    """Frames of a client; what grpcio was measured to make of them, and what RFC 9113 and gRPC's specification ask for."""
+    """Client frames, with grpcio's observed outcome and the one that RFC 9113 and gRPC's spec require."""
 
     sent: bytes
     grpcio: str | Collection[str]
     others: str | Collection[str] | None = None
-    """None: the same as grpcio does."""
+    """The outcomes allowed for kvwire, or None if they are the same as for grpcio."""
     stream: int = 1
     preface: bytes | None = None
 
     def expected(self, wire: Wire) -> frozenset[str]:
-        """The words that are right for an implementation."""
-        words = self.grpcio if wire.name == "grpcio" or self.others is None else self.others
-        return frozenset({words}) if isinstance(words, str) else frozenset(words)
+        """Return the outcomes that are correct for `wire`."""
+        outcomes = self.grpcio if wire.name == "grpcio" or self.others is None else self.others
+        return frozenset({outcomes}) if isinstance(outcomes, str) else frozenset(outcomes)
 
 
-async def observe(peer: raw.Peer, stream: int, *, silence_is_right: bool = False) -> str:
-    """The word for what came back on a stream, or happened to the connection."""
+async def observe(peer: raw.Peer, stream: int, *, may_be_ignored: bool = False) -> str:
+    """Return the outcome of a stream, or of the connection if the server closes it."""
     try:
-        if silence_is_right:
+        if may_be_ignored:
             await peer.settled()
             if not any(frame.stream == stream and frame.type != h2.WINDOW_UPDATE for frame in peer.inbox):
                 return "IGNORED"
-        word = name(await peer.answer(stream))
+        outcome = name(await peer.answer(stream))
         await peer.settled()
-        return word
+        return outcome
     except TimeoutError:
         return "HANGS"
     except (raw.Ended, OSError):
-        return await ending(peer)
+        return await close_outcome(peer)
 
 
-async def ending(peer: raw.Peer) -> str:
-    """The word for how a connection ended."""
+async def close_outcome(peer: raw.Peer) -> str:
+    """Wait for the connection to close and return that outcome."""
     try:
         last = await peer.end()
     except TimeoutError:
@@ -60,7 +65,7 @@ async def ending(peer: raw.Peer) -> str:
 
 
 def name(answer: raw.Answer) -> str:
-    """The word for an answer."""
+    """Return the outcome that a response represents."""
     if answer.http_status not in (0, 200):
         return f"HTTP {answer.http_status}"
     if answer.status is not None:
@@ -68,23 +73,23 @@ def name(answer: raw.Answer) -> str:
     return "NO STATUS" if answer.reset is None else f"RST {answer.reset}"
 
 
-async def departures(wire: Wire, address: str, cases: Mapping[str, Case]) -> dict[str, str]:
-    """Plays all cases at once, each on a connection of its own: where the outcome is not the expected one, what it was."""
-    words = await asyncio.gather(
-        *(play(address, case, "IGNORED" in case.expected(wire)) for case in cases.values())
+async def mismatches(wire: Wire, address: str, cases: Mapping[str, Case]) -> dict[str, str]:
+    """Run all cases concurrently, each on its own connection. Return the unexpected outcomes by case name."""
+    outcomes = await asyncio.gather(
+        *(run_case(address, case, "IGNORED" in case.expected(wire)) for case in cases.values())
     )
     return {
-        name: f"{word}, not {' or '.join(sorted(case.expected(wire)))}"
-        for (name, case), word in zip(cases.items(), words, strict=True)
-        if word not in case.expected(wire)
+        name: f"{outcome}, not {' or '.join(sorted(case.expected(wire)))}"
+        for (name, case), outcome in zip(cases.items(), outcomes, strict=True)
+        if outcome not in case.expected(wire)
     }
 
 
-async def play(address: str, case: Case, silence_is_right: bool) -> str:
-    """The word for a case's outcome."""
+async def run_case(address: str, case: Case, may_be_ignored: bool) -> str:
+    """Send the frames of a case and return the outcome."""
     async with raw.connect(address, preface=case.preface) as peer:
         try:
             await peer.send(case.sent)
         except OSError:
-            pass  # hung up on already
-        return await observe(peer, case.stream, silence_is_right=silence_is_right)
+            pass  # The server has already closed the connection.
+        return await observe(peer, case.stream, may_be_ignored=may_be_ignored)

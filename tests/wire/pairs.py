@@ -1,28 +1,30 @@
-"""Servers and channels of every transport, paired: the conformance suite runs each test on each pairing.
+"""Pairings of grpcio and kvwire servers and clients. The conformance suite runs each test on each pairing.
 
-grpcio serving grpcio is the oracle: a test that fails there is wrong. Where kvwire is
-meant to differ, a test says so by the name of the side (`rig.pair.server.name == GRPCIO`), and demands something of both.
+The grpcio-grpcio pairing is the oracle: a test that fails there is wrong. Where kvwire differs on purpose,
+the test branches on the implementation (`rig.pair.server.name == GRPCIO`) and asserts something for both.
 
-How to use it, with the fixtures of conftest.py:
+Tests use the fixtures of conftest.py and these helpers:
 
-    async def test_unary_call_of_bytes_is_echoed(rig: Rig) -> None:
+- `rig.unary_unary(handler)`, `.unary_stream`, `.stream_unary` and `.stream_stream` serve one handler and
+  return its multicallable. They accept serializers, and `server={...}` and `channel={...}` with keywords for
+  `rig.serve()` and `rig.connect()`.
+- `rig.serve(*handlers)` starts a server. `service(Name=unary_unary(handler))` builds a generic handler for
+  it, and `register=` takes a function that registers a generated servicer.
+- `rig.connect(target)` opens a channel, and `path("Name")` returns the path of a method.
+- `rig.open(Name=unary_unary(handler), ...)` starts a server and opens a channel to it.
+- The fixtures `server_wire` and `client_wire` run a test once per implementation, for tests whose other side
+  is a raw socket.
+- `soon(awaitable)` adds a guard timeout, so that a test fails instead of hanging.
+
+After each test, the rig closes its channels and then stops its servers without a grace period.
+
+Example:
+    async def test_unary_call_is_echoed(rig: Rig) -> None:
         async def echo(request: bytes, context: Context) -> bytes:
             return request
 
-        call = await rig.unary_unary(echo)                # a server, a channel, and the multicallable of this one handler
+        call = await rig.unary_unary(echo)
         assert await call(b"x") == b"x"
-
-* `rig.unary_unary(handler)`, `.unary_stream`, `.stream_unary`, `.stream_stream`: one handler; takes `server={...}` and
-  `channel={...}` (keywords of `rig.serve()` and `rig.connect()`), and serializers.
-* `rig.serve(*handlers, port=..., options=[...], credentials=...)` starts a server of the pairing and
-  returns a `Served`: `.server`, `.port`, `.target`. `service(Name=unary_unary(handler), ...)` makes its generic handler; a
-  function that registers a generated servicer (`add_..._to_server`, given a `server`) goes to `register=`.
-* `rig.connect(target, options=..., credentials=...)` opens a channel of the pairing's client; `path("Name")` is the path
-  of a method. `rig.open(Name=unary_unary(handler), ...)` does both, for several methods.
-* `rig.pair.server` and `rig.pair.client` are `Wire`s (name, server(), insecure_channel(), credentials' makers).
-* What a rig made is closed after the test, also when it failed: channels first, then servers, which cut off what is under way.
-* The fixture `server_wire` (or `client_wire`) runs a test once for each server (client) alone, for the other side raw sockets.
-* `soon(awaitable)` waits for what must happen now; it fails instead of hanging. conftest.py says which clock a test uses.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ FOREVER_S = 3_600
 
 @dataclasses.dataclass(frozen=True)
 class Wire:
-    """One implementation of gRPC: what makes its servers, its channels, and their credentials."""
+    """A gRPC implementation, given by its factories for servers, channels and credentials."""
 
     name: str
     server: Callable[..., grpc.aio.Server] = grpc.aio.server
@@ -65,7 +67,7 @@ class Wire:
 
 @dataclasses.dataclass(frozen=True)
 class Pair:
-    """A server's transport and a client's."""
+    """The implementations of a server and a client."""
 
     server: Wire
     client: Wire
@@ -89,12 +91,12 @@ PAIRS = [Pair(server, client) for server in WIRES for client in WIRES]
 
 
 def path(method: str) -> str:
-    """The path of a method of the test's service."""
+    """Return the path of a method of the test service."""
     return f"/{SERVICE}/{method}"
 
 
 def service(**methods: grpc.RpcMethodHandler[Any, Any]) -> grpc.GenericRpcHandler:
-    """A service of these methods; see `unary_unary()` and the others."""
+    """Return a generic handler that serves `methods` as the test service."""
     return grpc.method_handlers_generic_handler(SERVICE, methods)
 
 
@@ -105,13 +107,13 @@ stream_stream: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.stream_stre
 
 
 async def soon(awaitable: Awaitable[T]) -> T:
-    """The result of what must come at once: a time-out here is a failure with a place, rather than a hanging suite."""
+    """Await `awaitable` under the guard timeout, so that a hang fails the test with a traceback."""
     async with asyncio.timeout(guard_s()):
         return await awaitable
 
 
-async def refusal(awaitable: Awaitable[Any]) -> grpc.aio.AioRpcError:
-    """The error that a call ends with."""
+async def rpc_error(awaitable: Awaitable[Any]) -> grpc.aio.AioRpcError:
+    """Await a call that must fail, and return its error."""
     try:
         answer = await soon(awaitable)
     except grpc.aio.AioRpcError as error:
@@ -120,13 +122,13 @@ async def refusal(awaitable: Awaitable[Any]) -> grpc.aio.AioRpcError:
 
 
 async def collect(messages: AsyncIterable[T]) -> list[T]:
-    """All messages of a stream."""
+    """Return all messages of a stream."""
     return [message async for message in messages]
 
 
 @contextlib.contextmanager
 def reserved() -> Iterator[int]:
-    """Reserve a port without listening on it, so that no other process gets it while the test's server is stopped."""
+    """Reserve a port without listening, so that no other process takes it while a test server is down."""
     with socket.socket() as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -136,7 +138,7 @@ def reserved() -> Iterator[int]:
 
 @dataclasses.dataclass(frozen=True)
 class Served:
-    """A started server and where it listens."""
+    """A running server and its port."""
 
     server: grpc.aio.Server
     port: int
@@ -147,12 +149,12 @@ class Served:
 
 
 class Rig:
-    """Starts servers and opens channels of one pairing, and closes them all at the end of a test."""
+    """A factory for the servers and channels of one pairing, which closes them all when the test ends."""
 
     def __init__(self, pair: Pair) -> None:
         self.pair = pair
         self.channels: list[grpc.aio.Channel] = []
-        """All that were opened, the last one last."""
+        """The channels in the order in which they were opened."""
         self._channels = contextlib.AsyncExitStack()
         self._servers = contextlib.AsyncExitStack()
 
@@ -165,7 +167,7 @@ class Rig:
         register: Callable[[grpc.aio.Server], None] | None = None,
         **settings: Any,
     ) -> Served:
-        """A started server. `settings` are those of `grpc.aio.server()`; `address` may be a unix socket."""
+        """Start a server. `settings` go to `grpc.aio.server()`, and `address` may be a Unix socket."""
         server = self.pair.server.server(**settings)
         if handlers:
             server.add_generic_rpc_handlers(handlers)
@@ -180,7 +182,7 @@ class Rig:
         return Served(server, bound)
 
     def connect(self, target: str | Served, *, credentials: Any = None, **settings: Any) -> grpc.aio.Channel:
-        """A channel. `settings` are those of `grpc.aio.insecure_channel()`."""
+        """Open a channel. `settings` are the keywords of `grpc.aio.insecure_channel()`."""
         target = target.target if isinstance(target, Served) else target
         client = self.pair.client
         if credentials is None:
@@ -194,35 +196,35 @@ class Rig:
     async def open(
         self, *, server: dict[str, Any] | None = None, channel: dict[str, Any] | None = None, **methods: Any
     ) -> Any:
-        """A server of these methods, and a channel to it."""
+        """Start a server with `methods` and return a channel to it."""
         return self.connect(await self.serve(service(**methods), **(server or {})), **(channel or {}))
 
     async def unary_unary(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
-        """Calls of this one handler. `serializers`: the client's of requests, then its deserializer of responses."""
+        """Serve `handler` and return its multicallable.
+
+        `serializers` are the client's request serializer and response deserializer.
+        """
         return (await self.open(Method=unary_unary(handler), **sides)).unary_unary(
             path("Method"), *serializers
         )
 
     async def unary_stream(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
-        """Calls of this one handler."""
         return (await self.open(Method=unary_stream(handler), **sides)).unary_stream(
             path("Method"), *serializers
         )
 
     async def stream_unary(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
-        """Calls of this one handler."""
         return (await self.open(Method=stream_unary(handler), **sides)).stream_unary(
             path("Method"), *serializers
         )
 
     async def stream_stream(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
-        """Calls of this one handler."""
         return (await self.open(Method=stream_stream(handler), **sides)).stream_stream(
             path("Method"), *serializers
         )
 
     async def close(self) -> None:
-        """Closes every channel, then every server, whatever the others do."""
+        """Close every channel and then every server, even if some of them raise."""
         try:
             await soon(self._channels.aclose())
         finally:
@@ -231,7 +233,7 @@ class Rig:
 
 @contextlib.asynccontextmanager
 async def opened(pair: Pair) -> AsyncIterator[Rig]:
-    """A rig for the time of a block."""
+    """Provide a rig for the duration of a block."""
     rig = Rig(pair)
     try:
         yield rig
@@ -240,5 +242,5 @@ async def opened(pair: Pair) -> AsyncIterator[Rig]:
 
 
 def names(of: Sequence[Wire] | Sequence[Pair]) -> list[str]:
-    """How tests of these are named in reports."""
+    """Return the pytest ids of implementations or pairings."""
     return [item.name if isinstance(item, Wire) else str(item) for item in of]

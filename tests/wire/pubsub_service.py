@@ -1,4 +1,4 @@
-"""A service of a notice board: what is published goes to all who watch. In a test's own process, or in one of its own."""
+"""A publish-subscribe test service, which runs in the test's process or in a subprocess."""
 
 from __future__ import annotations
 
@@ -17,16 +17,20 @@ ROOT = Path(__file__).parents[2]
 PAGE_KIB = 4
 
 
-class Board:
-    """The handlers."""
+class PubSubService:
+    """Handlers that deliver every published message to all watchers."""
 
     def __init__(self) -> None:
         self.watching = 0
-        self._notices: list[bytes] = []
-        self._news = asyncio.Event()
+        self._messages: list[bytes] = []
+        self._published = asyncio.Event()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """The service: Echo, Publish, Watch (a first message says that it watches, b"END" is the last one), Watching."""
+        """Return the generic handler of the service.
+
+        Watch sends an empty message once it has subscribed, and ends after the message b"END". Watching
+        returns the number of watchers.
+        """
         return service(
             Echo=unary_unary(self.echo),
             Publish=unary_unary(self.publish),
@@ -38,24 +42,24 @@ class Board:
         return request
 
     async def publish(self, request: bytes, context: Context) -> bytes:
-        self._notices.append(request)
-        self._news.set()
-        self._news = asyncio.Event()
+        self._messages.append(request)
+        self._published.set()
+        self._published = asyncio.Event()
         return b""
 
     async def watch(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
         self.watching += 1
         try:
-            place = len(self._notices)
+            position = len(self._messages)
             yield b""
             while True:
-                while place < len(self._notices):
-                    notice = self._notices[place]
-                    place += 1
-                    yield notice
-                    if notice == b"END":
+                while position < len(self._messages):
+                    message = self._messages[position]
+                    position += 1
+                    yield message
+                    if message == b"END":
                         return
-                await self._news.wait()
+                await self._published.wait()
         finally:
             self.watching -= 1
 
@@ -64,7 +68,7 @@ class Board:
 
 
 class Process:
-    """A server in a process of its own."""
+    """A server that runs in a subprocess."""
 
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
         self._process = process
@@ -72,24 +76,24 @@ class Process:
 
     @property
     def target(self) -> str:
-        """Where it listens."""
+        """The address of the server."""
         return f"{HOST}:{self.port}"
 
     @property
     def rss_kib(self) -> int:
-        """Its memory."""
+        """The resident memory of the process in KiB."""
         return rss_kib(self._process.pid)
 
     async def close(self) -> None:
-        """End it."""
+        """Kill the process and wait for it to exit."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self._process.wait()
 
 
 @contextlib.asynccontextmanager
-async def posted(wire: Wire) -> AsyncIterator[Process]:
-    """A board in a process of its own."""
+async def pubsub_process(wire: Wire) -> AsyncIterator[Process]:
+    """Run the service in a subprocess for the duration of a block."""
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -110,15 +114,15 @@ async def posted(wire: Wire) -> AsyncIterator[Process]:
 
 
 def rss_kib(pid: int | str = "self") -> int:
-    """A process's resident memory."""
+    """Return the resident memory of a process in KiB."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_KIB
 
 
 async def main(name: str) -> None:
-    """Serve until nobody holds our standard input any more."""
+    """Serve until standard input is closed."""
     wire = next(wire for wire in WIRES if wire.name == name)
     server = wire.server()
-    server.add_generic_rpc_handlers([Board().handler()])
+    server.add_generic_rpc_handlers([PubSubService().handler()])
     port = server.add_insecure_port(f"{HOST}:0")
     await server.start()
     sys.stdout.write(f"{port}\n")

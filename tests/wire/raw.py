@@ -1,8 +1,9 @@
-"""A bare HTTP/2 peer over asyncio streams, client or server: it sends what a test tells it to, be it wrong, and reads back.
+"""A raw HTTP/2 client and server that send arbitrary bytes and record the frames they receive.
 
-Owns the reading side: frames in order, header blocks decoded, and by default the manners without which nothing moves
-(SETTINGS and PING acknowledged, windows refilled). Each manner can be taken away. Frames are built in `frames.py`.
+By default, a peer acknowledges SETTINGS and PING frames and refills flow-control windows. A test can disable
+each of these. `frames.py` builds the frames to send.
 
+Example:
     async with connect(address) as peer:
         await peer.send(request(1, "/service/method"), data(1, message(b"hello"), end=True))
         answer = await peer.answer(1)
@@ -28,36 +29,36 @@ Match = Callable[[Frame], bool]
 
 
 class Ended(AssertionError):
-    """The connection ended although more was expected."""
+    """The connection closed while the test was waiting for a frame."""
 
 
 @dataclass
 class Answer:
-    """All that came back on one stream."""
+    """The header blocks, data and reset code received on one stream."""
 
     blocks: list[Fields] = field(default_factory=list)
     data: bytes = b""
     reset: int | None = None
 
     def get(self, name: str, default: str | None = None) -> str | None:
-        """A header field's last value, the trailers' before the headers'."""
+        """Return the last value of a header field, so that trailers take precedence over headers."""
         found = [value for fields in self.blocks for key, value in fields if key == name]
         return found[-1] if found else default
 
     @property
     def http_status(self) -> int:
-        """What `:status` says."""
+        """The value of `:status`, or 0 if it is missing."""
         return int(self.get(":status") or 0)
 
     @property
     def status(self) -> int | None:
-        """What `grpc-status` says; None where there is none."""
+        """The value of `grpc-status`, or None if it is missing."""
         code = self.get("grpc-status")
         return None if code is None else int(code)
 
     @property
     def messages(self) -> list[bytes]:
-        """The bodies of the messages that are complete."""
+        """The bodies of the complete messages."""
         rest = self.data
         found = []
         while len(rest) >= 5 and len(rest) - 5 >= (length := int.from_bytes(rest[1:5], "big")):
@@ -67,7 +68,7 @@ class Answer:
 
 
 class Peer:
-    """One connection. `inbox` holds frames that nobody has taken yet, `seen` all that ever came."""
+    """One end of a connection. `seen` holds all received frames, and `inbox` those not yet taken."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -78,43 +79,43 @@ class Peer:
         self.acks_settings = self.answers_pings = self.refills = True
         self._decoder = hpack.Decoder(max_header_list_size=1 << 24)
         self._block = b""
-        self._opener = Frame(0, 0, 0, b"")
-        self._held: list[bytes] | None = None
+        self._headers_frame = Frame(0, 0, 0, b"")
+        self._deferred: list[bytes] | None = None
         self._sent = b""
         self._settings_sent = 0
         self._settings_acked = 0
         self._owes_ack = False
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     # Sending.
 
     async def send(self, *parts: bytes) -> None:
-        """Write bytes, in one go, and wait until the socket took them."""
+        """Write `parts` in a single write and wait until the transport has drained."""
         whole = b"".join(parts)
         self._count_settings(whole)
-        if self._owes_ack and self._settings_sent and self._held is None:
+        if self._owes_ack and self._settings_sent and self._deferred is None:
             self._owes_ack, whole = False, whole + h2.settings_ack()
         self.writer.write(whole)
         await self.writer.drain()
 
-    async def send_in_cuts(self, whole: bytes, size: int | Callable[[], int] = 1) -> None:
-        """Write bytes a few at a time, each few in a segment of its own as far as the kernel allows."""
-        self._held = []
+    async def send_in_chunks(self, whole: bytes, size: int | Callable[[], int] = 1) -> None:
+        """Write `whole` in chunks of `size` bytes, each in its own TCP segment if the kernel allows."""
+        self._deferred = []
         at = 0
         while at < len(whole):
             step = size if isinstance(size, int) else size()
             await self.send(whole[at : at + step])
             at += step
             await asyncio.sleep(0)
-        held = self._held
-        self._held = None
-        await self.send(*held)
+        deferred = self._deferred
+        self._deferred = None
+        await self.send(*deferred)
 
     async def call(
         self, stream: int, path: str, body: bytes = b"", extra: Fields = (), /, **changes: str | None
     ) -> Answer:
-        """A unary call and its answer."""
+        """Make a unary call and return the response."""
         await self.send(
             h2.request(stream, path, extra, **changes), h2.data(stream, h2.message(body), end=True)
         )
@@ -123,11 +124,11 @@ class Peer:
     # Reading.
 
     def start(self) -> None:
-        """Begin to read; nothing is read before."""
+        """Start the task that reads frames."""
         self._task = asyncio.ensure_future(self._read())
 
     async def stop_reading(self) -> None:
-        """Read no more: the peer's bytes stay in the socket, as with a frozen process."""
+        """Stop reading from the socket, as a frozen process would."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -135,39 +136,39 @@ class Peer:
         self.writer.transport.pause_reading()  # type: ignore[attr-defined]
 
     def resume_reading(self) -> None:
-        """Read on after `stop_reading`."""
         self.writer.transport.resume_reading()  # type: ignore[attr-defined]
         self.start()
 
     async def take(self, match: Match | int, stream: int | None = None) -> Frame:
-        """Take the first frame of a kind, or that matches, out of the inbox; wait for it if it has not come yet.
+        """Remove and return the first frame in the inbox that matches a type or predicate, waiting if needed.
 
-        Raises `Ended` when the connection ends first, TimeoutError when nothing comes.
+        Raises:
+            Ended: The connection closed first.
+            TimeoutError: No matching frame arrived within the guard timeout.
         """
         found = await self.until(
-            lambda: next((frame for frame in self.inbox if self._fits(frame, match, stream)), None)
+            lambda: next((frame for frame in self.inbox if self._matches(frame, match, stream)), None)
         )
         self.inbox.remove(found)
         return found
 
     async def until(self, ready: Callable[[], Any]) -> Any:
-        """What `ready` returns as soon as it is not None; it is asked after each frame."""
+        """Call `ready` after each frame, and return its first result that is not None."""
         try:
             async with asyncio.timeout(guard_s()):
                 while (found := ready()) is None:
                     if self.ended:
-                        raise Ended(
-                            f"the connection ended; read before: {', '.join(map(str, self.seen[-12:])) or 'nothing'}"
-                        )
-                    self._news.clear()
-                    await self._news.wait()
+                        seen = ", ".join(map(str, self.seen[-12:])) or "nothing"
+                        raise Ended(f"the connection closed; last frames received: {seen}")
+                    self._changed.clear()
+                    await self._changed.wait()
         except TimeoutError:
             seen = ", ".join(map(str, self.seen[-12:])) or "nothing"
-            raise TimeoutError(f"nothing for {guard_s()} s; read before: {seen}") from None
+            raise TimeoutError(f"timed out after {guard_s()} s; last frames received: {seen}") from None
         return found
 
     async def answer(self, stream: int) -> Answer:
-        """All of a stream until its end or reset."""
+        """Collect the frames of a stream until it ends or is reset."""
         answer = Answer()
         while True:
             frame = await self.take(lambda frame: frame.stream == stream and frame.type != h2.WINDOW_UPDATE)
@@ -181,21 +182,22 @@ class Peer:
                 return answer
 
     async def end(self) -> Frame | None:
-        """Wait until the other side closes the connection; its last GOAWAY, if it sent one."""
+        """Wait until the other side closes the connection. Return its last GOAWAY, if any."""
         await self.until(lambda: self.ended or None)
         return next((frame for frame in reversed(self.seen) if frame.type == h2.GOAWAY), None)
 
     async def settled(self) -> None:
-        """Wait until the other side has processed all that was sent so far: SETTINGS are acknowledged in their turn.
+        """Wait until the other side has processed everything sent so far.
 
-        Not by a PING: servers count those.
+        The barrier is a SETTINGS frame, which is acknowledged in order. A PING would count against the
+        server's ping limit.
         """
         before = self._settings_sent
         await self.send(h2.settings())
         await self.until(lambda: self._settings_acked >= max(before + 1, self._settings_sent) or None)
 
     @staticmethod
-    def _fits(frame: Frame, match: Match | int, stream: int | None) -> bool:
+    def _matches(frame: Frame, match: Match | int, stream: int | None) -> bool:
         kind = frame.type == match if isinstance(match, int) else match(frame)
         return kind and (stream is None or frame.stream == stream)
 
@@ -207,15 +209,15 @@ class Peer:
                 frame = self._decode(
                     Frame(head[3], head[4], int.from_bytes(head[5:], "big") & 0x7FFFFFFF, payload)
                 )
-                self._behave(frame)
+                self._auto_reply(frame)
                 self.seen.append(frame)
                 self.inbox.append(frame)
-                self._news.set()
+                self._changed.set()
         except (asyncio.IncompleteReadError, OSError):
             self.ended = True
-            self.writer.close()  # Whoever has nothing more to say is not kept waiting.
+            self.writer.close()  # Close this side too, so that the other side does not wait.
         finally:
-            self._news.set()
+            self._changed.set()
 
     def _decode(self, frame: Frame) -> Frame:
         if frame.type in (h2.DATA, h2.HEADERS) and frame.flags & h2.PADDED:
@@ -225,22 +227,22 @@ class Peer:
         if frame.type == h2.HEADERS:
             skipped = 5 if frame.flags & h2.PRIORITISED else 0
             self._block = frame.payload[skipped:]
-            self._opener = frame
+            self._headers_frame = frame
         else:
             self._block += frame.payload
         if not frame.flags & h2.END_HEADERS:
             return frame
         fields = self._decoder.decode(self._block, raw=True)
         text = [(bytes(name).decode("latin-1"), bytes(value).decode("latin-1")) for name, value in fields]
-        # A block in many frames shows as one HEADERS frame.
-        return self._opener._replace(fields=text, payload=self._block)
+        # Report a block that spans several frames as one HEADERS frame.
+        return self._headers_frame._replace(fields=text, payload=self._block)
 
-    def _behave(self, frame: Frame) -> None:
+    def _auto_reply(self, frame: Frame) -> None:
         if frame.type == h2.SETTINGS and not frame.flags & h2.ACK and self.acks_settings:
             if self._settings_sent:
                 self._reply(h2.settings_ack())
             else:
-                self._owes_ack = True  # Our own come first.
+                self._owes_ack = True  # Our own SETTINGS must be sent first.
         elif frame.type == h2.SETTINGS and frame.flags & h2.ACK:
             self._settings_acked += 1
         elif frame.type == h2.PING and not frame.flags & h2.ACK and self.answers_pings:
@@ -250,7 +252,7 @@ class Peer:
             self._reply(h2.window_update(0, length) + h2.window_update(frame.stream, length))
 
     def _count_settings(self, sent: bytes) -> None:
-        # What was sent may be cut anywhere; if it is not HTTP/2, the count is of no use to anybody.
+        # `sent` may end in the middle of a frame. If it is not HTTP/2, the count is meaningless.
         self._sent = (self._sent + sent).removeprefix(h2.PREFACE)
         while len(self._sent) >= 9 and not h2.PREFACE.startswith(self._sent[:9]):
             length = 9 + int.from_bytes(self._sent[:3], "big")
@@ -260,21 +262,20 @@ class Peer:
             self._sent = self._sent[length:]
 
     def _reply(self, whole: bytes) -> None:
-        # Not in the middle of a frame that is sent in cuts.
-        if self._held is None:
+        # Defer the reply while `send_in_chunks` may be in the middle of a frame.
+        if self._deferred is None:
             self.writer.write(whole)
         else:
-            self._held.append(whole)
+            self._deferred.append(whole)
 
     async def close(self) -> None:
-        """End the connection, whatever state it is in."""
+        """Abort the connection, whatever its state."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         transport = self.writer.transport
-        if (
-            not transport.is_closing() or transport.get_write_buffer_size()
-        ):  # abort() raises on a transport that has closed.
+        # abort() raises on a transport that has already closed.
+        if not transport.is_closing() or transport.get_write_buffer_size():
             transport.abort()
         with contextlib.suppress(OSError, ssl.SSLError):
             await self.writer.wait_closed()
@@ -289,7 +290,7 @@ async def connect(
     tls: ssl.SSLContext | None = None,
     name: str | None = None,
 ) -> AsyncIterator[Peer]:
-    """A connection to "host:port" or "unix:path", its preface sent; `preface=b""` sends nothing."""
+    """Connect to "host:port" or "unix:path" and send the preface. `preface=b""` sends nothing."""
     if address.startswith("unix:"):
         reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))
     else:
@@ -307,7 +308,7 @@ async def connect(
 
 
 class Listener:
-    """The server role: takes connections, whose prefaces it reads, and hands them out as peers."""
+    """A raw server that accepts connections and returns each as a `Peer`."""
 
     def __init__(self, settings: dict[int, int], greets: bool) -> None:
         self.settings = settings
@@ -319,11 +320,10 @@ class Listener:
 
     @property
     def address(self) -> str:
-        """Where it listens."""
         return f"127.0.0.1:{self.port}"
 
     async def accept(self) -> Peer:
-        """The next connection, its preface read and our SETTINGS sent."""
+        """Accept the next connection, read its preface, and send SETTINGS if `greets` is set."""
         async with asyncio.timeout(guard_s()):
             peer = await self._arrived.get()
             assert await peer.reader.readexactly(len(h2.PREFACE)) == h2.PREFACE
@@ -333,7 +333,7 @@ class Listener:
         return peer
 
     async def request(self, peer: Peer) -> Frame:
-        """The HEADERS frame of the next call on a connection."""
+        """Return the HEADERS frame of the next call on a connection."""
         return await peer.take(lambda frame: frame.type == h2.HEADERS and frame.fields is not None)
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -342,12 +342,11 @@ class Listener:
         self._arrived.put_nowait(peer)
 
     async def open(self, port: int = 0, tls: ssl.SSLContext | None = None) -> None:
-        """Begin to listen."""
         self._server = await asyncio.start_server(self._on_connection, "127.0.0.1", port, ssl=tls)
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def close(self) -> None:
-        """Stop listening and end all connections."""
+        """Stop listening and close all connections."""
         if self._server is not None:
             self._server.close()
         for peer in self.peers:
@@ -362,7 +361,7 @@ async def listen(
     port: int = 0,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Listener]:
-    """A listening raw server on 127.0.0.1; with `greets=False` it accepts connections and sends no SETTINGS by itself."""
+    """Run a raw server on 127.0.0.1. With `greets=False`, it does not send the initial SETTINGS."""
     listener = Listener(settings or {}, greets)
     await listener.open(port, tls)
     try:

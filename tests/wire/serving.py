@@ -1,4 +1,4 @@
-"""A server of any transport for raw clients and foreign programs, for the time of a block."""
+"""A context manager that runs a grpcio or kvwire server for raw clients and external programs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ async def served(
     credentials: Any = None,
     **settings: Any,
 ) -> AsyncIterator[str]:
-    """The address, as `raw.connect()` takes it, of a started server with these handlers."""
+    """Run a server with `handlers`, and yield its address in the form that `raw.connect()` accepts."""
     server = wire.server(**settings)
     server.add_generic_rpc_handlers(handlers)
     port = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)

@@ -1,4 +1,4 @@
-"""A relay between a client and a server that counts the bytes of each direction, and holds them up on request."""
+"""A TCP proxy that counts the bytes in each direction and can pause the server's output."""
 
 from __future__ import annotations
 
@@ -11,59 +11,59 @@ from tests.wire.pairs import HOST, Served
 CHUNK = 65536
 
 
-class Tap:
-    """What went by. `target` is where clients connect."""
+class TcpProxy:
+    """A proxy and its byte counters. Clients connect to `target`."""
 
     def __init__(self) -> None:
         self.target = ""
         self.to_server = self.to_client = 0
         self.connections = 0
         self._tasks: set[asyncio.Task[None]] = set()
-        self._flows = asyncio.Event()
-        self._flows.set()
+        self._unpaused = asyncio.Event()
+        self._unpaused.set()
 
     def hold(self) -> None:
-        """Nothing more passes to the client, whose server's socket fills."""
-        self._flows.clear()
+        """Stop forwarding to the client, so that the server's socket fills up."""
+        self._unpaused.clear()
 
     def release(self) -> None:
-        """All passes again."""
-        self._flows.set()
+        """Resume forwarding to the client."""
+        self._unpaused.set()
 
     async def relay(self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection, until either side closes it."""
+        """Forward one connection until either side closes it."""
         self.connections += 1
         task = asyncio.current_task()
         assert task is not None
         self._tasks.add(task)
         with contextlib.suppress(OSError, asyncio.CancelledError):
-            beyond, outlet = await asyncio.open_connection(HOST, port)
-            there = asyncio.ensure_future(self._there(reader, outlet))
-            back = asyncio.ensure_future(self._back(beyond, writer))
+            server_reader, server_writer = await asyncio.open_connection(HOST, port)
+            upstream = asyncio.ensure_future(self._forward_to_server(reader, server_writer))
+            downstream = asyncio.ensure_future(self._forward_to_client(server_reader, writer))
             try:
-                await asyncio.wait([there, back], return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait([upstream, downstream], return_when=asyncio.FIRST_COMPLETED)
             finally:
-                there.cancel()
-                back.cancel()
-                outlet.close()
+                upstream.cancel()
+                downstream.cancel()
+                server_writer.close()
                 writer.close()
         self._tasks.discard(task)
 
-    async def _there(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward_to_server(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(CHUNK):
             self.to_server += len(data)
             writer.write(data)
             await writer.drain()
 
-    async def _back(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward_to_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(CHUNK):
             self.to_client += len(data)
-            await self._flows.wait()
+            await self._unpaused.wait()
             writer.write(data)
             await writer.drain()
 
     async def close(self) -> None:
-        """Cuts every connection."""
+        """Close every connection."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -71,13 +71,13 @@ class Tap:
 
 
 @contextlib.asynccontextmanager
-async def tapped(served: Served) -> AsyncIterator[Tap]:
-    """A tap in front of a server, for the time of a block."""
-    tap = Tap()
-    listening = await asyncio.start_server(lambda *streams: tap.relay(served.port, *streams), HOST, 0)
-    tap.target = f"{HOST}:{listening.sockets[0].getsockname()[1]}"
+async def proxied(served: Served) -> AsyncIterator[TcpProxy]:
+    """Run a proxy in front of a server for the duration of a block."""
+    proxy = TcpProxy()
+    listening = await asyncio.start_server(lambda *streams: proxy.relay(served.port, *streams), HOST, 0)
+    proxy.target = f"{HOST}:{listening.sockets[0].getsockname()[1]}"
     try:
-        yield tap
+        yield proxy
     finally:
         listening.close()
-        await tap.close()
+        await proxy.close()

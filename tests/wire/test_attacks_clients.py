@@ -1,7 +1,8 @@
-"""A hostile server against kvwire's client: its memory is bounded, its call ends with a status, and nothing hangs.
+"""Tests of the kvwire client against a hostile server: memory stays bounded and every call ends.
 
-A client decides itself how many streams there are. Of each it keeps a window (STREAM_WINDOW_BYTES) of what nobody has read, and
-of large messages LARGE_MESSAGES_SIZE_BYTES_MAX for a connection; compressed messages are kept as they came until they are read.
+The client controls the number of streams. It buffers at most STREAM_WINDOW_BYTES of unread data per stream,
+and LARGE_MESSAGES_SIZE_BYTES_MAX of large messages per connection. Compressed messages stay compressed until
+they are read.
 """
 
 from __future__ import annotations
@@ -26,32 +27,32 @@ from tests.wire.pairs import FOREVER_S, path, soon
 
 MIB = 1024 * 1024
 GROWTH_MIB_MAX = 12
-"""Of this process: one read, one message of 4 MiB with its copies, and what the test itself sends."""
+"""The allowed allocation: one read, one 4 MiB message with its copies, and what the test itself sends."""
 RESPONSE = h2.response(1)
 
 
-def packed(size: int) -> bytes:
-    """So many zeros, as gzip."""
-    packer = zlib.compressobj(9, wbits=31)
-    return packer.compress(bytes(size)) + packer.flush()
+def gzip_zeros(size: int) -> bytes:
+    """Return `size` zero bytes, compressed with gzip."""
+    compressor = zlib.compressobj(9, wbits=31)
+    return compressor.compress(bytes(size)) + compressor.flush()
 
 
-BOMB = packed(4 * MIB - 1)
-LARGE_BOMB = packed(15 * MIB)
+BOMB = gzip_zeros(4 * MIB - 1)
+LARGE_BOMB = gzip_zeros(15 * MIB)
 GZIP = h2.response(1, (("grpc-encoding", "gzip"),))
 
 
 def repeated(part: bytes, *first: bytes) -> Callable[[], Iterator[bytes]]:
-    """`first`, then the same for ever."""
+    """Return a generator function that yields `first` and then repeats `part` forever."""
     return lambda: itertools.chain(first, itertools.repeat(part * max(1, 16_384 // len(part))))
 
 
 Parts = Callable[[], Iterator[bytes]]
 CALM = "RESOURCE_EXHAUSTED UNAVAILABLE INTERNAL UNKNOWN UNIMPLEMENTED CANCELLED PERMISSION_DENIED"
-ENDED: dict[str, Parts] = {
+FATAL: dict[str, Parts] = {
     "PING": repeated(h2.ping()),
     "SETTINGS": repeated(h2.settings()),
-    "windows that open and shut": repeated(h2.settings({4: 1}) + h2.settings({4: 0})),
+    "windows that open and close": repeated(h2.settings({4: 1}) + h2.settings({4: 0})),
     "PRIORITY": repeated(h2.frame(h2.PRIORITY, 0, 1, b"\x00\x00\x00\x00\x10")),
     "unknown frames": repeated(h2.frame(0x20)),
     "empty DATA": repeated(h2.data(1), RESPONSE),
@@ -83,38 +84,41 @@ ENDED: dict[str, Parts] = {
     "message that is cut short": lambda: iter(
         [RESPONSE + h2.data(1, h2.message(b"x", length=3)) + h2.trailers(1)]
     ),
-    "more messages than one": repeated(h2.data(1, h2.message(b"x")), RESPONSE),
+    "several messages": repeated(h2.data(1, h2.message(b"x")), RESPONSE),
     "more data than the window": repeated(
         h2.data(1, bytes(16_000)), RESPONSE, h2.data(1, h2.message(b"", length=4 * MIB - 9))
     ),
     "reset": lambda: iter([h2.rst(1, h2.CANCEL)]),
     "data after the end": lambda: iter([h2.trailers_only(1, 5) + h2.data(1, b"x") * 10]),
-    "status of no number": lambda: iter([h2.trailers_only(1, "many")]),
-    "status that there is not": lambda: iter([h2.trailers_only(1, 4_000)]),
-    "no gRPC": lambda: iter(
+    "non-numeric status": lambda: iter([h2.trailers_only(1, "many")]),
+    "unknown status": lambda: iter([h2.trailers_only(1, 4_000)]),
+    "not gRPC": lambda: iter(
         [h2.response(1, status="200", content_type="text/html") + h2.data(1, b"<html>", end=True)]
     ),
     "frame that is too large": lambda: iter([h2.data(1, bytes(20_000))]),
-    "no HTTP/2": lambda: iter([b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n" * 10]),
+    "not HTTP/2": lambda: iter([b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n" * 10]),
 }
-"""What makes a unary call end, whatever its deadline."""
+"""Server behaviours that must end a unary call regardless of its deadline."""
 
-LASTING: dict[str, Parts] = {
+STALLING: dict[str, Parts] = {
     "nothing": lambda: iter([]),
     "headers that never end": lambda: iter([h2.headers(1, b"", flags=0)]),
     "half a message": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=4 * MIB - 9))]),
-    "a window that is shut": lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: 0})]),
-    "no stream at all": lambda: iter([h2.settings({h2.MAX_CONCURRENT_STREAMS: 0})]),
-    "SETTINGS now and then": lambda: iter(
+    "closed window": lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: 0})]),
+    "zero concurrent streams": lambda: iter([h2.settings({h2.MAX_CONCURRENT_STREAMS: 0})]),
+    "occasional SETTINGS": lambda: iter(
         [h2.settings({h2.INITIAL_WINDOW_SIZE: size}) for size in range(0, 900, 18)]
     ),
 }
-"""What a client must bear; the deadline ends the call."""
+"""Server behaviours that the client must tolerate until the deadline ends the call."""
 
 
 @contextlib.asynccontextmanager
 async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.Peer]]]:
-    """A channel to a server that answers each first request by these bytes, as fast as they go. Memory must stay bounded."""
+    """Yield a channel to a server that answers the first request of each connection with `make()`.
+
+    The block must not allocate more than `GROWTH_MIB_MAX`.
+    """
     peers: list[raw.Peer] = []
 
     async def attack(peer: raw.Peer) -> None:
@@ -145,7 +149,7 @@ async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.P
 
 
 async def outcome(call: Coroutine[Any, Any, Any] | Any) -> grpc.StatusCode:
-    """The status with which a call ends, which it does soon."""
+    """Wait for a call to end and return its status code."""
     try:
         await soon(call)
     except grpc.aio.AioRpcError as error:
@@ -153,42 +157,39 @@ async def outcome(call: Coroutine[Any, Any, Any] | Any) -> grpc.StatusCode:
     return grpc.StatusCode.OK
 
 
-def held(channel: Any) -> int:
-    """What the channel's connections hold."""
+def buffered_bytes(channel: Any) -> int:
+    """Return the bytes buffered by all connections of the channel."""
     return sum(link.connection.held for link in channel._subchannel._links)
 
 
-@pytest.mark.parametrize("name", ENDED)
-async def test_server_that_breaks_rules_ends_its_calls_alone(
+@pytest.mark.parametrize("name", FATAL)
+async def test_protocol_violation_by_server_fails_the_call(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A status long before the deadline, bounded memory, and nothing that is held behind it."""
+    """The call fails before its deadline, memory stays bounded, and the buffers are released."""
     monkeypatch.setattr(limits, "WINDOW_UPDATES_PER_SECOND_MAX", 2_000)
-    async with hostile(ENDED[name]) as (channel, _):
+    async with hostile(FATAL[name]) as (channel, _):
         code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=FOREVER_S))
         assert code not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.OK)
-        assert held(channel) == 0
+        assert buffered_bytes(channel) == 0
 
 
-@pytest.mark.parametrize("name", LASTING)
-async def test_server_that_does_nothing_more_is_left_at_the_deadline(name: str) -> None:
-    """DEADLINE_EXCEEDED in time."""
-    async with hostile(LASTING[name]) as (channel, _):
+@pytest.mark.parametrize("name", STALLING)
+async def test_call_to_stalled_server_ends_at_its_deadline(name: str) -> None:
+    async with hostile(STALLING[name]) as (channel, _):
         with takes(0.3):
             code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=0.3))
         assert code is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert held(channel) == 0
+        assert buffered_bytes(channel) == 0
 
 
 @pytest.mark.parametrize(
     "part",
     [h2.data(1, h2.message()), h2.data(1, h2.message(b"x" * 1_000)), h2.data(1, h2.message(BOMB, flag=1))],
-    ids=["messages of no bytes", "messages of 1 KB", "gzip bombs"],
+    ids=["empty messages", "messages of 1 KB", "gzip bombs"],
 )
-async def test_stream_that_nobody_reads_holds_a_window_and_no_more(
-    part: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The window shuts; what is compressed stays so until it is read. Whoever sends on is cut off."""
+async def test_unread_stream_buffers_at_most_one_window(part: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compressed messages stay compressed, and a server that exceeds the window is cut off."""
     monkeypatch.setattr(limits, "STREAM_WINDOW_BYTES", 64 * 1024)
     async with hostile(repeated(part, GZIP)) as (channel, peers):
         call = channel.unary_stream(path("Method"))(b"request", timeout=FOREVER_S)
@@ -200,13 +201,13 @@ async def test_stream_that_nobody_reads_holds_a_window_and_no_more(
                     limits.STREAM_WINDOW_BYTES // 5 * limits.MESSAGE_OVERHEAD_BYTES
                     + limits.STREAM_WINDOW_BYTES
                 )
-                assert held(channel) <= most
+                assert buffered_bytes(channel) <= most
         call.cancel()
-        assert held(channel) == 0
+        assert buffered_bytes(channel) == 0
 
 
-async def test_endless_stream_is_read_in_turns_and_ends_when_its_reader_says_so() -> None:
-    """A reader of an endless stream of tiny messages shares its event loop with others, however much is there."""
+async def test_reader_of_endless_stream_yields_to_the_event_loop() -> None:
+    """Other tasks keep running although the reader always has tiny messages available."""
     part = h2.data(1, h2.message() * 3_000)
 
     async def serve() -> None:
@@ -221,11 +222,11 @@ async def test_endless_stream_is_read_in_turns_and_ends_when_its_reader_says_so(
         serving = asyncio.ensure_future(serve())
         async with kvwire.insecure_channel(listener.address) as channel:
             call = channel.unary_stream(path("Method"))(b"request")
-            turns, read, loop = 0, 0, asyncio.get_running_loop()
+            iterations, read, loop = 0, 0, asyncio.get_running_loop()
 
             def tick() -> None:
-                nonlocal turns
-                turns += 1
+                nonlocal iterations
+                iterations += 1
                 if not call.done():
                     loop.call_soon(tick)
 
@@ -236,13 +237,12 @@ async def test_endless_stream_is_read_in_turns_and_ends_when_its_reader_says_so(
                 if read == 60_000:
                     break
             call.cancel()
-            assert turns >= read // 200
+            assert iterations >= read // 200
         serving.cancel()
         await asyncio.gather(serving, return_exceptions=True)
 
 
-async def test_server_that_resets_every_call_costs_each_call_alone() -> None:
-    """A status for each of them, and no connection that is opened anew by the thousand."""
+async def test_stream_resets_fail_calls_without_reconnecting() -> None:
     connections = 0
 
     async def serve() -> None:

@@ -1,8 +1,8 @@
-"""Header blocks that cost more than they weigh: bombs of references, Huffman codes, thousands of fields, ever new ones.
+"""Tests with header blocks that are cheap to send and costly to decode, such as HPACK bombs.
 
-Bounds: METADATA_SIZE_BYTES_MAX (a list above it is refused by its call, one of four times as much ends the connection),
-HEADER_FIELDS_MAX, four times the metadata's limit (64 KiB) for a block, HEADER_MEMO_* for what is remembered: a connection
-remembers at most 128 blocks of 512 bytes in 32 fields, and 128 fields of 512 bytes: some hundred KiB.
+A header list above METADATA_SIZE_BYTES_MAX or HEADER_FIELDS_MAX fails its call. A list or block of four times
+the metadata limit (64 KiB) closes the connection. The HEADER_CACHE_* limits keep the cache of a connection to
+a few hundred KiB: 128 blocks of up to 512 bytes and 32 fields, and 128 fields of up to 512 bytes.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.abuse import SETTLED, Siege, allocates_at_most
+from tests.wire.abuse import SETTLED, AttackHarness, allocates_at_most
 from tests.wire.pairs import path
 from tests.wire.test_attacks_floods import BODY, streams
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
 BOMB_MIB_MAX = 2
-HEADER_WORK_PER_TURN_MAX = 100_000
-"""Blocks of one-byte references cause more function calls in a turn than any other frames."""
+HEADER_WORK_PER_ITERATION_MAX = 100_000
+"""Blocks of one-byte references cause more function calls per loop iteration than any other frames."""
 PREFACE = h2.PREFACE + h2.settings()
-"""Without the acknowledgement that gives the dynamic table up."""
+"""A preface without the SETTINGS acknowledgement, which would disable the dynamic table."""
 
 
 BOMBS = {
@@ -39,21 +39,22 @@ BOMBS = {
     "10,000 fields of one letter": h2.cut(ECHO + h2.literal("x", "") * 12_000, 1, 16_000, end=True),
     "integer without end": [h2.headers(1, b"\x7f" + b"\xff" * 1_000, end=True)],
     "string longer than its block": [h2.headers(1, ECHO + b"\x00\x01x\x7f\xff\xff\xff\x7f", end=True)],
-    "Huffman code that is none": [h2.headers(1, ECHO + b"\x00\x01x\x84\xff\xff\xff\xff", end=True)],
-    "entry that nobody made": [h2.headers(1, ECHO + h2.indexed(200), end=True)],
+    "invalid Huffman code": [h2.headers(1, ECHO + b"\x00\x01x\x84\xff\xff\xff\xff", end=True)],
+    "index out of range": [h2.headers(1, ECHO + h2.indexed(200), end=True)],
     "table of a gigabyte": [h2.headers(1, h2.table_size(2**30) + ECHO, end=True)],
 }
-"""Blocks that no list within the limits becomes."""
+"""Header blocks that are malformed or exceed the limits."""
 
 
-@pytest.mark.parametrize("settled", [False, True], ids=["with the table", "without it"])
+@pytest.mark.parametrize("settled", [False, True], ids=["with the table", "without the table"])
 @pytest.mark.parametrize("name", BOMBS)
-async def test_header_bomb_is_refused_before_it_expands(siege: Siege, name: str, settled: bool) -> None:
-    """GOAWAY says COMPRESSION_ERROR, or ENHANCE_YOUR_CALM for what is too much; or, where the decoder needs no state, the call
-    alone is refused."""
+async def test_header_bomb_is_rejected_before_it_expands(
+    harness: AttackHarness, name: str, settled: bool
+) -> None:
+    """The server sends GOAWAY, or rejects only the call if the decoder has no state to keep in sync."""
     with allocates_at_most(BOMB_MIB_MAX):
         async with raw.connect(
-            siege.address, preface=PREFACE + (h2.settings_ack() if settled else b"")
+            harness.address, preface=PREFACE + (h2.settings_ack() if settled else b"")
         ) as peer:
             peer.acks_settings = False
             await peer.send(*BOMBS[name])
@@ -64,19 +65,19 @@ async def test_header_bomb_is_refused_before_it_expands(siege: Siege, name: str,
                 goaway = await peer.end()
                 assert goaway is not None
                 assert goaway.number in (h2.COMPRESSION_ERROR, h2.ENHANCE_YOUR_CALM)
-    await siege.assert_nothing_is_left()
+    await harness.assert_no_leaks()
 
 
 @pytest.mark.parametrize(
     "fields",
     [[(f"name-{number}", "value") for number in range(400)], [("name", "v" * 17_000)], [("n", "")] * 513],
-    ids=["many fields", "a large value", "more fields than one may have"],
+    ids=["many fields", "a large value", "too many fields"],
 )
-async def test_metadata_above_the_limit_are_refused_by_their_call_alone(
-    siege: Siege, fields: list[tuple[str, str]]
+async def test_oversized_metadata_fails_only_its_call(
+    harness: AttackHarness, fields: list[tuple[str, str]]
 ) -> None:
-    """RESOURCE_EXHAUSTED; the next call of the connection is served."""
-    async with raw.connect(siege.address) as peer:
+    """The call fails with RESOURCE_EXHAUSTED, and the next call on the connection succeeds."""
+    async with raw.connect(harness.address) as peer:
         await peer.send(*h2.cut(ECHO + h2.block(fields), 1, 16_000))
         assert (await peer.answer(1)).status == 8
         assert (await peer.call(3, path("Echo"), b"x")).messages == [b"x"]
@@ -85,7 +86,7 @@ async def test_metadata_above_the_limit_are_refused_by_their_call_alone(
 TABLE = [h2.headers(1, ECHO + h2.literal("x", "y" * 3_000, remember=True)), h2.rst(1)]
 HUFFMAN = h2.literal("x", "0" * 9_000, huffman=True)
 COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
-    "fields that are ever new": streams(
+    "unique fields": streams(
         lambda n: (
             h2.headers(n, ECHO + h2.block((f"x{n}-{i}", "y") for i in range(20))) + h2.data(n, BODY, end=True)
         ),
@@ -104,17 +105,19 @@ COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
         TABLE, streams(lambda n: h2.headers(n + 2, ECHO + h2.indexed(62) * 4, end=True))()
     ),
 }
-"""Blocks within the limits, one after the other."""
+"""Floods of header blocks that are costly but within the limits."""
 
 
 def preface_of(name: str) -> bytes:
-    """Return the preface of a costly flood. The flood that refers to an entry must keep the dynamic table."""
+    """Return the preface of a costly flood. A flood that refers to a dynamic entry must keep the table."""
     return PREFACE if name == "4 KB entry within the limit" else SETTLED
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", COSTLY)
-async def test_flood_of_costly_header_blocks_slows_nobody_down(siege: Siege, name: str) -> None:
-    """What others' connections remember is theirs, and turns are counted by what a block costs."""
-    async with siege.attacked(HEADER_WORK_PER_TURN_MAX):
-        await siege.flood(COSTLY[name](), preface=preface_of(name))
+async def test_flood_of_costly_header_blocks_does_not_starve_other_clients(
+    harness: AttackHarness, name: str
+) -> None:
+    """Header caches are per connection, and a block counts against the work limit by its cost."""
+    async with harness.under_attack(HEADER_WORK_PER_ITERATION_MAX):
+        await harness.flood(COSTLY[name](), preface=preface_of(name))

@@ -1,10 +1,11 @@
-"""Attackers who make the server keep things: it keeps no more than BUFFERED_BYTES_MAX, and closes who holds most.
+"""Tests that a server buffers at most BUFFERED_BYTES_MAX and closes the connection that buffers the most.
 
-The limit is lowered to `LIMIT_MIB`, so that little memory shows what much would do. The process may allocate
+The tests lower the limit to `LIMIT_MIB` to save memory. The process may allocate the sum of:
 
-    LIMIT × SLACK               what is held; a partial message's buffer is up to an eighth larger than its bytes
-  + 5 MiB                       reads, output that is not held yet, and what the attacker sends
-  + 20 MiB                      only for gzip: two threads unpack a message of 4 MiB each, in pieces and whole
+- `LIMIT_MIB * SLACK` for buffered data. The buffer of a partial message is up to an eighth larger than its
+  content.
+- 5 MiB for reads, output that is not yet charged, and what the attacker sends.
+- 20 MiB in the gzip tests, where two threads each hold a 4 MiB message both in pieces and joined.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ import pytest
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.abuse import MIB, Siege, allocates_at_most, running
+from tests.wire.abuse import MIB, AttackHarness, allocates_at_most, running
 from tests.wire.pairs import path
 from tests.wire.test_attacks_floods import BODY, WIDE, call, streams
 
 LIMIT_MIB = 1
 SLACK = 1.25
 ALLOCATED_MIB_MAX = LIMIT_MIB * SLACK + 5
-UNPACKING_MIB = 20
+DECOMPRESSION_MIB = 20
 MANY = 10
 STREAMS = 1_000
 
@@ -36,39 +37,39 @@ def _little_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", LIMIT_MIB * MIB)
 
 
-def packed(size: int) -> bytes:
-    """So many zeros, as gzip."""
-    packer = zlib.compressobj(9, wbits=31)
-    return packer.compress(bytes(size)) + packer.flush()
+def gzip_zeros(size: int) -> bytes:
+    """Return `size` zero bytes, compressed with gzip."""
+    compressor = zlib.compressobj(9, wbits=31)
+    return compressor.compress(bytes(size)) + compressor.flush()
 
 
-BOMB = packed(4 * MIB - 1)
+BOMB = gzip_zeros(4 * MIB - 1)
 PART = bytes(16_000)
 FIELDS = h2.block(h2.request_fields(path("Wait"))) + h2.block(
     (f"x{number}", "y" * 20) for number in range(230)
 )
 
 
-def half(number: int) -> bytes:
-    """A quarter of a megabyte of a message of four."""
+def partial_message(number: int) -> bytes:
+    """Build a request that sends only the first 240 KB of a 4 MiB message."""
     first = h2.data(number, h2.message(PART, length=4 * MIB - 1))
     return h2.request(number, path("Deaf")) + first + h2.data(number, PART) * 14
 
 
 ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
     "half-sent messages of 4 MiB": (
-        streams(half, batch=4),
+        streams(partial_message, batch=4),
         1,
     ),
     "half-sent messages of 4 MiB on many connections": (
-        lambda: iter([b"".join(half(number) for number in range(1, 5, 2))]),
+        lambda: iter([b"".join(partial_message(number) for number in range(1, 5, 2))]),
         MANY,
     ),
-    "messages that nobody reads": (
+    "unread messages": (
         streams(lambda n: h2.request(n, path("Deaf")) + h2.data(n, h2.message(PART)) * 16, batch=4),
         1,
     ),
-    "messages of no bytes that nobody reads": (
+    "unread empty messages": (
         streams(lambda n: h2.request(n, path("Deaf")) + h2.data(n, BODY * 3_200) * 16, batch=2),
         1,
     ),
@@ -80,7 +81,7 @@ ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
         streams(lambda n: call(n, "Wait", h2.message(BOMB, flag=1), grpc_encoding="gzip"), batch=5),
         1,
     ),
-    "gzip bombs in a stream that nobody reads": (
+    "gzip bombs in an unread stream": (
         streams(
             lambda n: (
                 h2.request(n, path("Deaf"), grpc_encoding="gzip") + h2.data(n, h2.message(BOMB, flag=1)) * 60
@@ -97,68 +98,68 @@ ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
         lambda: iter([b"".join(h2.headers(number, FIELDS) for number in range(1, 21, 2))]),
         MANY,
     ),
-    "responses of 1 MB that are not let through": (
+    "responses of 1 MB blocked by flow control": (
         lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: 0}), *calls_of_big()]),
         1,
     ),
-    "responses of 1 MB that are let through but for their last byte": (
+    "responses of 1 MB with the last byte blocked": (
         lambda: iter(
             [h2.settings({h2.INITIAL_WINDOW_SIZE: 1_000_004}) + h2.window_update(0, 2**30), *calls_of_big()]
         ),
         1,
     ),
 }
-"""The bytes of each attack, and its number of connections. Each attack asks for more than the limit."""
+"""The bytes of each attack and its number of connections. Every attack exceeds the limit."""
 
 
-def large(number: int, body: bytes) -> bytes:
-    """A body in frames."""
+def data_frames(number: int, body: bytes) -> bytes:
+    """Split `body` into DATA frames that end the stream."""
     starts = range(0, len(body), 16_000)
     return b"".join(h2.data(number, body[at : at + 16_000], end=at + 16_000 >= len(body)) for at in starts)
 
 
 def calls_of_big() -> Iterator[bytes]:
-    """Calls whose answers are a megabyte each."""
+    """Yield batches of calls that each request a 1 MB response."""
     for start in range(1, 2 * STREAMS, 40):
         yield b"".join(call(number, "Big", h2.message(b"1000000")) for number in range(start, start + 40, 2))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ATTACKS)
-async def test_attacker_who_fills_the_memory_is_cut_off_at_its_limit(siege: Siege, name: str) -> None:
-    """The connection that holds most is closed; the process stays within its bounds, and nothing is left afterwards."""
+async def test_connection_is_closed_at_the_memory_limit(harness: AttackHarness, name: str) -> None:
+    """The server closes the connection that buffers the most, stays within its limit, and leaks nothing."""
     make, connections = ATTACKS[name]
     parts = make() if connections == 1 else list(make())
-    with allocates_at_most(ALLOCATED_MIB_MAX + (UNPACKING_MIB if name == "gzip bombs" else 0)):
+    with allocates_at_most(ALLOCATED_MIB_MAX + (DECOMPRESSION_MIB if name == "gzip bombs" else 0)):
         async with (
-            siege.attacked(math.inf),
-            running(*(siege.send(parts) for _ in range(connections))) as attackers,
+            harness.under_attack(math.inf),
+            running(*(harness.send(parts) for _ in range(connections))) as attackers,
         ):
             ended, _ = await asyncio.wait(attackers, return_when=asyncio.FIRST_COMPLETED)
     # The GOAWAY is lost if the server still had much to send.
     assert {attacker.result() for attacker in ended} <= {h2.ENHANCE_YOUR_CALM, None}
-    assert siege.server.refusals["memory"] > 0
-    assert siege.held_bytes_max <= LIMIT_MIB * MIB
+    assert harness.server.refusals["memory"] > 0
+    assert harness.buffered_bytes_max <= LIMIT_MIB * MIB
 
 
-async def test_gzip_bombs_above_the_message_limit_are_not_unpacked(siege: Siege) -> None:
-    """Each request would unpack to 40 MiB. The server refuses it at the limit of 4 MiB."""
-    bomb = h2.message(packed(40 * MIB), flag=1)
+async def test_gzip_bomb_is_rejected_at_the_message_size_limit(harness: AttackHarness) -> None:
+    """Each request would decompress to 40 MiB, but the server stops at the limit of 4 MiB."""
+    bomb = h2.message(gzip_zeros(40 * MIB), flag=1)
     numbers = range(1, 11, 2)
-    with allocates_at_most(ALLOCATED_MIB_MAX + UNPACKING_MIB):
-        async with siege.attacked(math.inf), raw.connect(siege.address) as peer:
+    with allocates_at_most(ALLOCATED_MIB_MAX + DECOMPRESSION_MIB):
+        async with harness.under_attack(math.inf), raw.connect(harness.address) as peer:
             await peer.send(
-                *(h2.request(n, path("Wait"), grpc_encoding="gzip") + large(n, bomb) for n in numbers)
+                *(h2.request(n, path("Wait"), grpc_encoding="gzip") + data_frames(n, bomb) for n in numbers)
             )
             assert {(await peer.answer(number)).status for number in numbers} == {8}
 
 
 @pytest.mark.parametrize("size", [1_000_000, 10_000])
-async def test_peer_that_never_reads_is_given_up(siege: Siege, size: int) -> None:
-    """The responses that wait for the peer stay within the limit."""
+async def test_server_drops_client_that_never_reads(harness: AttackHarness, size: int) -> None:
+    """The buffered responses stay within the memory limit."""
     requests = streams(lambda number: call(number, "Big", h2.message(b"%d" % size)), WIDE, batch=20)
     with allocates_at_most(ALLOCATED_MIB_MAX):
-        async with siege.attacked(math.inf), running(siege.send(requests(), reads=False)):
-            while not (siege.server.refusals["memory"] or siege.server.refusals["unread_output"]):
+        async with harness.under_attack(math.inf), running(harness.send(requests(), reads=False)):
+            while not (harness.server.refusals["memory"] or harness.server.refusals["unread_output"]):
                 await asyncio.sleep(0)
-    assert siege.held_bytes_max <= LIMIT_MIB * MIB
+    assert harness.buffered_bytes_max <= LIMIT_MIB * MIB

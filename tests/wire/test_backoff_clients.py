@@ -1,4 +1,4 @@
-"""Clients whose server is not there, or of no use: how often they try, what calls do meanwhile, how soon it is found."""
+"""Tests of reconnect backoff and `wait_for_ready` while the server is down or unusable."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
 
 def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 60_000) -> list[tuple[str, Any]]:
-    """Options: the first interval, the longest, and how long an attempt may take."""
+    """Return channel options for the initial backoff, the maximum backoff and the connect timeout."""
     return [
         ("grpc.initial_reconnect_backoff_ms", initial_ms),
         ("grpc.max_reconnect_backoff_ms", max_ms),
@@ -38,7 +38,7 @@ def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 60_000) ->
 
 @contextlib.asynccontextmanager
 async def calling(wire: Wire, port: int, options: list[tuple[str, Any]]) -> AsyncIterator[grpc.aio.Channel]:
-    """A channel to a port."""
+    """Open a channel to a local port for the duration of a block."""
     channel = wire.insecure_channel(f"{HOST}:{port}", options=options)
     try:
         yield channel
@@ -47,56 +47,55 @@ async def calling(wire: Wire, port: int, options: list[tuple[str, Any]]) -> Asyn
 
 
 def begin(channel: grpc.aio.Channel, **options: Any) -> asyncio.Future[grpc.StatusCode]:
-    """A call's code, once it has one."""
+    """Start a unary call and return a future of its status code."""
     return asyncio.ensure_future(
         channel.unary_unary(path("Method"))(b"q", **{"timeout": FOREVER_S, **options}).code()
     )
 
 
 async def reach(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
-    """Wait until a channel has come to a state."""
+    """Wait until the channel is in `state`."""
     while (now := channel.get_state(try_to_connect=True)) is not state:
         await soon(channel.wait_for_state_change(now))
 
 
 async def leave(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
-    """Wait until a channel knows that it is in a state no more: grpcio's calls may meet the connection that has just ended."""
+    """Wait until the channel has left `state`. Before that, grpcio may still use a closed connection."""
     while channel.get_state() is state:
         await soon(channel.wait_for_state_change(state))
 
 
 async def reply(peer: raw.Peer) -> None:
-    """Answer a connection's next call, once it is whole."""
+    """Wait for the next complete request and send a successful response."""
     last = await peer.take(lambda frame: frame.ends_stream)
     await peer.send(response(last.stream), data(last.stream, message(b"answer")), trailers(last.stream))
 
 
-class Door:
-    """A port whose connections are closed at once, without a word."""
+class AbortingListener:
+    """A listener that records the time of each connection attempt and aborts the connection."""
 
     def __init__(self) -> None:
-        self.knocks: list[float] = []
-        self._news = asyncio.Event()
+        self.attempts: list[float] = []
+        self._attempted = asyncio.Event()
 
     async def open(self, port: int) -> asyncio.Server:
-        """Begin to listen."""
         return await asyncio.start_server(self._on_connection, HOST, port, reuse_port=True)
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.knocks.append(asyncio.get_running_loop().time())
+        self.attempts.append(asyncio.get_running_loop().time())
         writer.transport.abort()
-        self._news.set()
+        self._attempted.set()
 
     async def wait(self, count: int) -> list[float]:
-        """The times between so many knocks."""
-        while len(self.knocks) < count:
-            self._news.clear()
-            await soon(self._news.wait())
-        return [after - before for before, after in itertools.pairwise(self.knocks[:count])]
+        """Wait for `count` connection attempts and return the intervals between them."""
+        while len(self.attempts) < count:
+            self._attempted.clear()
+            await soon(self._attempted.wait())
+        return [after - before for before, after in itertools.pairwise(self.attempts[:count])]
 
 
-async def test_call_of_a_port_that_is_refused_fails_at_once(client_wire: Wire) -> None:
-    """UNAVAILABLE with the address in its words; so do those that follow, without another attempt each."""
+async def test_call_to_refused_port_fails_immediately(client_wire: Wire) -> None:
+    """Each call fails with UNAVAILABLE and names the address, without waiting for the backoff."""
     with reserved() as port:
         async with calling(client_wire, port, backoff(60_000)) as channel:
             for _ in range(3):
@@ -108,10 +107,8 @@ async def test_call_of_a_port_that_is_refused_fails_at_once(client_wire: Wire) -
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream", "stream_unary", "stream_stream"])
-async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(
-    client_wire: Wire, kind: str
-) -> None:
-    """With wait_for_ready no failure of an attempt ends it; the others fail meanwhile."""
+async def test_wait_for_ready_call_succeeds_once_server_starts(client_wire: Wire, kind: str) -> None:
+    """Failed connection attempts fail only the calls without `wait_for_ready`."""
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
             requests = iter([b"q"]) if kind.startswith("stream") else b"q"
@@ -129,8 +126,7 @@ async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_caller_that_tries_again_at_once_finds_the_server_that_appears(client_wire: Wire) -> None:
-    """A loop without a pause leaves the channel the time to connect."""
+async def test_tight_retry_loop_does_not_prevent_connecting(client_wire: Wire) -> None:
     with reserved() as port:
         async with calling(client_wire, port, backoff(10, 10)) as channel:
             assert await soon(begin(channel)) is UNAVAILABLE
@@ -146,8 +142,7 @@ async def test_caller_that_tries_again_at_once_finds_the_server_that_appears(cli
                 await soon(serving)
 
 
-async def test_call_that_waits_for_a_server_meets_its_deadline(client_wire: Wire) -> None:
-    """It waits no longer than it was told to; given up by its caller, it is over at once."""
+async def test_wait_for_ready_call_honours_deadline_and_cancellation(client_wire: Wire) -> None:
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
             late = begin(channel, wait_for_ready=True, timeout=0.4)
@@ -158,8 +153,8 @@ async def test_call_that_waits_for_a_server_meets_its_deadline(client_wire: Wire
             assert await soon(late) is grpc.StatusCode.DEADLINE_EXCEEDED
 
 
-async def test_server_that_appears_is_found_without_a_call(client_wire: Wire) -> None:
-    """A channel that failed goes on trying by itself, and says so: callers may wait for its state."""
+async def test_channel_reconnects_without_a_call(client_wire: Wire) -> None:
+    """After a failure, the channel keeps retrying and reports its state changes."""
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
             assert channel.get_state() is IDLE
@@ -171,32 +166,31 @@ async def test_server_that_appears_is_found_without_a_call(client_wire: Wire) ->
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_attempts_that_fail_come_at_growing_intervals(client_wire: Wire) -> None:
-    """The first interval as it was set, each next one 1.6 times as long up to the longest, give or take a fifth."""
+async def test_reconnect_backoff_grows_exponentially(client_wire: Wire) -> None:
+    """Each interval is 1.6 times the previous one, up to the maximum, with 20% jitter."""
     with reserved() as port:
-        door = Door()
-        async with await door.open(port), calling(client_wire, port, backoff(1_000, 4_000)) as channel:
+        aborting = AbortingListener()
+        async with await aborting.open(port), calling(client_wire, port, backoff(1_000, 4_000)) as channel:
             waiting = begin(channel, wait_for_ready=True)
-            gaps = await door.wait(6)
+            gaps = await aborting.wait(6)
             assert gaps == pytest.approx([1, 1.6, 2.56, 4, 4], rel=0.21)
             waiting.cancel()
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_attempts_after_a_success_begin_with_the_first_interval(client_wire: Wire) -> None:
-    """What is long past is forgiven."""
+async def test_successful_connection_resets_backoff(client_wire: Wire) -> None:
     with reserved() as port:
-        door = Door()
+        aborting = AbortingListener()
         async with calling(client_wire, port, backoff(500)) as channel:
-            async with await door.open(port):
+            async with await aborting.open(port):
                 waiting = begin(channel, wait_for_ready=True)
-                await door.wait(5)
+                await aborting.wait(5)
             async with raw.listen(port=port) as listener:
                 peer = await listener.accept()
                 await reply(peer)
                 assert await soon(waiting) is OK
             await leave(channel, READY)
-            again = Door()
+            again = AbortingListener()
             async with await again.open(port):
                 waiting = begin(channel, wait_for_ready=True)
                 assert await again.wait(3) == pytest.approx([0.5, 0.8], rel=0.21)
@@ -205,8 +199,8 @@ async def test_attempts_after_a_success_begin_with_the_first_interval(client_wir
 
 @pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("greets", [False, True])
-async def test_server_that_says_nothing_fails_the_attempt_in_time(client_wire: Wire, greets: bool) -> None:
-    """A port that takes connections is not a server before its SETTINGS; one that sends no more than these is."""
+async def test_connection_attempt_times_out_without_server_settings(client_wire: Wire, greets: bool) -> None:
+    """A connection is established when the server's SETTINGS arrive, not when TCP connects."""
     async with (
         raw.listen(greets=greets) as listener,
         calling(client_wire, listener.port, backoff(100, 100, 300)) as channel,
@@ -222,8 +216,8 @@ async def test_server_that_says_nothing_fails_the_attempt_in_time(client_wire: W
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_server_that_is_slow_to_answer_is_waited_for(client_wire: Wire) -> None:
-    """min_reconnect_backoff is what an attempt may take, however short the back-off is."""
+async def test_connection_attempt_waits_for_slow_server(client_wire: Wire) -> None:
+    """`grpc.min_reconnect_backoff_ms` is the connect timeout, however short the backoff is."""
     async with (
         raw.listen(greets=False) as listener,
         calling(client_wire, listener.port, backoff(100, 100, 5_000)) as channel,
@@ -239,15 +233,14 @@ async def test_server_that_is_slow_to_answer_is_waited_for(client_wire: Wire) ->
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_server_that_goes_away_from_all_who_come_is_left_in_peace(client_wire: Wire) -> None:
-    """Connections that were of no use are not made again in a hurry: a call that waits costs such a server little."""
-    goodbye = h2.settings() + h2.goaway(0)
-    knocks = 0
+async def test_client_backs_off_from_server_that_sends_immediate_goaway(client_wire: Wire) -> None:
+    goaway = h2.settings() + h2.goaway(0)
+    attempts = 0
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal knocks
-        knocks += 1
-        writer.write(goodbye)
+        nonlocal attempts
+        attempts += 1
+        writer.write(goaway)
         with contextlib.suppress(OSError):
             await reader.read()
         writer.close()
@@ -257,11 +250,10 @@ async def test_server_that_goes_away_from_all_who_come_is_left_in_peace(client_w
         calling(client_wire, server.sockets[0].getsockname()[1], backoff(1_000)) as channel,
     ):
         await soon(begin(channel, timeout=0.5, wait_for_ready=True))
-        assert 1 <= knocks <= 6
+        assert 1 <= attempts <= 6
 
 
-async def test_server_restarted_again_and_again_loses_no_call_that_waits(rig: Rig) -> None:
-    """Whenever it comes back, on the same port, callers who said that they would wait are served."""
+async def test_wait_for_ready_calls_survive_repeated_server_restarts(rig: Rig) -> None:
 
     async def echo(request: bytes, context: Context) -> bytes:
         return request
@@ -286,8 +278,7 @@ async def test_server_restarted_again_and_again_loses_no_call_that_waits(rig: Ri
             await leave(channel, READY)
 
 
-async def test_channel_that_is_closed_while_it_connects_ends_what_waits(client_wire: Wire) -> None:
-    """CANCELLED, at once, in whatever state the channel was; it is SHUTDOWN for ever."""
+async def test_close_while_connecting_cancels_waiting_calls(client_wire: Wire) -> None:
     with reserved() as port:
         for state in (CONNECTING, TRANSIENT_FAILURE):
             async with (

@@ -1,4 +1,4 @@
-"""`kvwire.BlockingChannel`: calls from threads, their deadlines and cancellation, and the life of the channel's thread."""
+"""Tests of `kvwire.BlockingChannel`: calls from threads, deadlines, cancellation and its own thread."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.wire.clock import GUARD_S_REAL
 
 
 class Server:
-    """A grpcio server that echoes, refuses, or waits until its call has ended."""
+    """A grpcio server whose methods echo, fail, or block until the call ends."""
 
     def __init__(self) -> None:
         self.began = threading.Event()
@@ -45,7 +45,6 @@ class Server:
 
 @pytest.fixture
 def server() -> Iterator[Server]:
-    """Start the server."""
     made = Server()
     made.server.start()
     yield made
@@ -54,7 +53,6 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture
 def channel(server: Server) -> Iterator[kvwire.BlockingChannel]:
-    """Open a channel to it."""
     with kvwire.BlockingChannel(kvwire.insecure_channel(server.target)) as made:
         yield made
 
@@ -66,8 +64,8 @@ def code_of(call: Any) -> grpc.StatusCode:
     return caught.value.code()
 
 
-def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingChannel) -> None:
-    """A callback runs once, whether it is added before or after the call has ended."""
+def test_each_thread_gets_its_own_response_or_error(channel: kvwire.BlockingChannel) -> None:
+    """A done callback also runs exactly once, whether it is added before or after the call ends."""
     echo = channel.unary_unary("/t.T/Echo")
     requests = [b"%d" % number for number in range(100)]
     with ThreadPoolExecutor(8) as pool:
@@ -82,10 +80,9 @@ def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingCh
 
 
 @pytest.mark.parametrize("how", ["cancel", "close"])
-def test_call_that_is_cancelled_or_closed_ends_on_both_sides(
+def test_cancel_or_close_ends_the_call_on_both_sides(
     server: Server, channel: kvwire.BlockingChannel, how: str
 ) -> None:
-    """The waiting thread gets CANCELLED."""
     future = channel.unary_unary("/t.T/Wait").future(b"")
     assert server.began.wait(GUARD_S_REAL)
     (future.cancel if how == "cancel" else channel.close)()
@@ -93,10 +90,10 @@ def test_call_that_is_cancelled_or_closed_ends_on_both_sides(
     assert server.ended.wait(GUARD_S_REAL)
 
 
-def test_caller_keeps_its_deadline_while_the_thread_is_stuck(
+def test_deadline_expires_while_channel_thread_is_blocked(
     channel: kvwire.BlockingChannel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A callback of the application may block that thread."""
+    """An application callback can block the channel's thread."""
     monkeypatch.setattr(blocking, "DEADLINE_SLACK_S", 0.05)
     unblock = threading.Event()
     channel.thread.call_soon(unblock.wait)
@@ -110,7 +107,7 @@ def test_caller_keeps_its_deadline_while_the_thread_is_stuck(
 
 
 def test_stream_delivers_in_order_until_it_ends_or_is_cancelled(channel: kvwire.BlockingChannel) -> None:
-    """A closed channel refuses new calls as grpcio's does."""
+    """A closed channel also rejects new calls with ValueError, as grpcio does."""
     stream = channel.stream_stream("/t.T/Stream")
     assert list(stream(iter([b"a", b"b"]))) == [b"a", b"b"]
     requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -125,11 +122,13 @@ def test_stream_delivers_in_order_until_it_ends_or_is_cancelled(channel: kvwire.
         stream(iter(()))
 
 
-def test_channel_that_is_dropped_ends_its_thread(server: Server) -> None:
-    """A call in flight keeps it alive until then."""
+def test_garbage_collected_channel_stops_its_thread(server: Server) -> None:
+    """A call in flight keeps the channel alive until the call completes."""
     before = set(threading.enumerate())
     channel = kvwire.BlockingChannel(kvwire.insecure_channel(server.target))
-    (thread,) = (one for one in set(threading.enumerate()) - before if one.name == "kvwire channel")
+    (thread,) = (
+        candidate for candidate in set(threading.enumerate()) - before if candidate.name == "kvwire channel"
+    )
     future = channel.unary_unary("/t.T/Echo").future(b"x")
     del channel
     assert future.result() == b"x"

@@ -1,4 +1,4 @@
-"""The bounds that stop attackers must not stop others: peers that do much, in unusual order, or for a long time."""
+"""Tests that the limits against attackers do not affect legitimate peers with heavy or unusual traffic."""
 
 from __future__ import annotations
 
@@ -33,28 +33,26 @@ MIB = 1024 * 1024
 
 @pytest.fixture
 async def rig() -> AsyncIterator[Rig]:
-    """A kvwire server and kvwire channels."""
+    """Provide a rig with kvwire on both sides."""
     async with opened(KVWIRE) as made:
         yield made
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """What came."""
     return request
 
 
 async def count(requests: AsyncIterator[bytes], context: Context) -> bytes:
-    """How many messages came."""
     return b"%d" % sum([1 async for _ in requests])
 
 
 async def settled(server: Any) -> None:
-    """Nothing is held any more, and no call is under way."""
+    """Wait until the server has no buffered bytes and no calls in flight."""
     await eventually(lambda: not (server._memory.held or server.in_flight))
 
 
-async def test_calls_that_are_refused_by_thousands_leave_their_connection_alone(rig: Rig) -> None:
-    """A server that sheds load, or does not know a method, says so to each call; none of them ends otherwise."""
+async def test_thousands_of_rejected_calls_do_not_close_the_connection(rig: Rig) -> None:
+    """Load shedding and unknown methods fail each call with its own status."""
     served = await rig.serve(service(Echo=unary_unary(echo)), maximum_concurrent_rpcs=1)
     channel = rig.connect(served)
     unknown = channel.unary_unary(path("Unknown"))
@@ -68,8 +66,8 @@ async def test_calls_that_are_refused_by_thousands_leave_their_connection_alone(
     await settled(served.server)
 
 
-async def test_stream_of_small_messages_that_is_cancelled_leaves_its_connection_alone(rig: Rig) -> None:
-    """Thousands of messages may be under way when a reader goes away; other calls of the connection go on."""
+async def test_cancelling_busy_stream_does_not_close_the_connection(rig: Rig) -> None:
+    """Thousands of messages may be in flight when the reader cancels."""
 
     async def many(request: bytes, context: Context) -> AsyncIterator[bytes]:
         while True:
@@ -84,8 +82,8 @@ async def test_stream_of_small_messages_that_is_cancelled_leaves_its_connection_
         assert await soon(known(b"x")) == b"x"
 
 
-async def test_stream_that_the_server_ends_early_takes_no_more_requests(rig: Rig) -> None:
-    """Whoever writes on learns that the call is over; the connection carries other calls, and holds nothing."""
+async def test_write_fails_after_server_ends_stream_early(rig: Rig) -> None:
+    """The responses are still readable, and the connection stays usable and buffers nothing."""
 
     async def early(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         yield b"one"
@@ -103,8 +101,8 @@ async def test_stream_that_the_server_ends_early_takes_no_more_requests(rig: Rig
     assert connection.held == 0
 
 
-async def test_peer_without_a_header_table_can_read_the_first_answer(rig: Rig) -> None:
-    """Who announces a table of size zero expects the next block to say that it is used so (RFC 7541 §4.2)."""
+async def test_peer_with_zero_header_table_can_decode_first_response(rig: Rig) -> None:
+    """Such a peer expects a table size update at the start of the next block (RFC 7541 §4.2)."""
     served = await rig.serve(service(Echo=unary_unary(echo)))
     async with raw.connect(served.target, settings={h2.HEADER_TABLE_SIZE: 0}) as peer:
         strict = hpack.Decoder()
@@ -114,15 +112,15 @@ async def test_peer_without_a_header_table_can_read_the_first_answer(rig: Rig) -
             assert (await peer.call(stream, path("Echo"), b"x")).messages == [b"x"]
 
 
-async def test_stream_ids_that_are_used_up_by_calls_are_followed_by_another_connection(rig: Rig) -> None:
-    """2^30 calls are ten hours of a busy client; a watch from before goes on on the old connection."""
+async def test_channel_reconnects_when_stream_ids_run_out(rig: Rig) -> None:
+    """A busy client makes 2^30 calls in ten hours. An open watch continues on the old connection."""
 
     async def watch(request: bytes, context: Context) -> AsyncIterator[bytes]:
         yield b"begun"
-        await going_on.wait()
+        await resume.wait()
         yield b"later"
 
-    going_on = asyncio.Event()
+    resume = asyncio.Event()
     channel = await rig.open(Echo=unary_unary(echo), Watch=unary_stream(watch))
     known = channel.unary_unary(path("Echo"))
     assert await known(b"x") == b"x"
@@ -131,13 +129,13 @@ async def test_stream_ids_that_are_used_up_by_calls_are_followed_by_another_conn
     assert await watching.read() == b"begun"
     for _ in range(5):
         assert await soon(known(b"x")) == b"x"
-    going_on.set()
+    resume.set()
     assert [await watching.read(), await watching.read()] == [b"later", grpc.aio.EOF]
 
 
 @pytest.mark.parametrize("value", ["!!!", "=", "a", "\xff"])
-async def test_binary_metadata_that_are_none_harm_no_other_call(rig: Rig, value: str) -> None:
-    """The call is refused by itself, whether its method is known or not; nothing is raised into the event loop."""
+async def test_invalid_binary_metadata_fails_only_its_call(rig: Rig, value: str) -> None:
+    """This holds for known and unknown methods, and no exception reaches the event loop."""
     served = await rig.serve(service(Echo=unary_unary(echo)))
     async with raw.connect(served.target) as peer:
         for stream, method in ((1, "Echo"), (3, "Unknown")):
@@ -147,8 +145,8 @@ async def test_binary_metadata_that_are_none_harm_no_other_call(rig: Rig, value:
         assert (await peer.call(5, path("Echo"), b"x")).messages == [b"x"]
 
 
-async def test_connection_that_is_closed_for_its_memory_leaves_no_handler_behind(rig: Rig) -> None:
-    """Also a handler that was about to begin when its connection was given up."""
+async def test_closing_connection_at_memory_limit_leaks_no_handler(rig: Rig) -> None:
+    """This includes a handler that was about to start when the connection was aborted."""
     begun = 0
     ended = 0
 
@@ -178,8 +176,8 @@ async def test_connection_that_is_closed_for_its_memory_leaves_no_handler_behind
     assert begun == ended
 
 
-async def test_connection_that_others_push_out_is_closed_although_it_never_reads(rig: Rig) -> None:
-    """Who holds most goes when the memory is full, also in the middle of another connection's turn."""
+async def test_memory_limit_evicts_largest_connection_even_if_it_never_reads(rig: Rig) -> None:
+    """The eviction happens while the server is processing another connection."""
 
     async def big(request: bytes, context: Context) -> bytes:
         return bytes(5 * MIB)
@@ -187,11 +185,11 @@ async def test_connection_that_others_push_out_is_closed_although_it_never_reads
     served = await rig.serve(service(Big=unary_unary(big), Count=stream_unary(count)))
     server: Any = served.server
     server._memory.limit = 6 * MIB
-    async with raw.connect(served.target) as deaf, raw.connect(served.target) as other:
-        await deaf.settled()
-        await deaf.stop_reading()
+    async with raw.connect(served.target) as non_reader, raw.connect(served.target) as other:
+        await non_reader.settled()
+        await non_reader.stop_reading()
         wide = h2.settings({h2.INITIAL_WINDOW_SIZE: 2**31 - 1}) + h2.window_update(0, 2**30)
-        await deaf.send(wide, h2.request(1, path("Big")), h2.data(1, h2.message(b"x"), end=True))
+        await non_reader.send(wide, h2.request(1, path("Big")), h2.data(1, h2.message(b"x"), end=True))
         await eventually(lambda: server._memory.held >= 4 * MIB)
         for stream in range(1, 20, 2):
             half = (
@@ -203,8 +201,8 @@ async def test_connection_that_others_push_out_is_closed_although_it_never_reads
         assert not other.ended
 
 
-async def test_long_stream_of_compressed_messages_holds_one_at_a_time(rig: Rig) -> None:
-    """What was unpacked for a handler that has gone on to the next message is not held any more."""
+async def test_compressed_stream_buffers_one_message_at_a_time(rig: Rig) -> None:
+    """The server releases a decompressed message when the handler reads the next one."""
     served = await rig.serve(service(Count=stream_unary(count)))
     server: Any = served.server
     server._memory.limit = 8 * MIB
@@ -219,8 +217,8 @@ async def test_long_stream_of_compressed_messages_holds_one_at_a_time(rig: Rig) 
 
 
 @pytest.mark.parametrize("kind", ["unary_stream", "stream_stream"])
-async def test_stream_that_is_made_again_elsewhere_reaches_its_waiting_reader(rig: Rig, kind: str) -> None:
-    """A server goes away without a look at a call whose responses are awaited already: the next one's are read."""
+async def test_stream_retried_after_goaway_delivers_to_waiting_reader(rig: Rig, kind: str) -> None:
+    """The first connection goes away without processing the call, while a read is already pending."""
 
     async def serve() -> None:
         peer = await listener.accept()
@@ -245,8 +243,8 @@ async def test_stream_that_is_made_again_elsewhere_reaches_its_waiting_reader(ri
 
 
 @pytest.mark.parametrize("ending", ["trailers", "reset", "hang-up"])
-async def test_writer_that_waits_for_a_window_learns_that_the_call_has_ended(rig: Rig, ending: str) -> None:
-    """Also when there are responses that nobody has read: whoever writes first and reads then gets to read."""
+async def test_blocked_write_fails_when_the_call_ends(rig: Rig, ending: str) -> None:
+    """The write fails even with unread responses, so a client that writes before it reads cannot hang."""
     async with raw.listen() as listener:
         channel = rig.connect(listener.address)
         call = channel.stream_stream(path("Chat"))()

@@ -1,4 +1,4 @@
-"""Channels: states, waiting for a server, reconnecting, and the end with and without grace."""
+"""Tests of channel states, waiting for a server, reconnecting, and closing with and without grace."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
+from tests.wire.blocking_handlers import KINDS, BlockingHandlers, StatusCode, assert_cancelled, result
 from tests.wire.clock import takes
 from tests.wire.pairs import (
     FOREVER_S,
@@ -19,7 +19,7 @@ from tests.wire.pairs import (
     Served,
     collect,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     unary_stream,
@@ -27,12 +27,12 @@ from tests.wire.pairs import (
 )
 
 State = grpc.ChannelConnectivity
-QUICK = [
+FAST_RECONNECT = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 60_000),
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
-"""Connects again soon."""
+"""Channel options for a short reconnect backoff."""
 
 
 async def echo(request: bytes, context: Context) -> bytes:
@@ -48,22 +48,22 @@ async def serve(rig: Rig, port: int = 0) -> Served:
     return await rig.serve(service(E=unary_unary(echo), G=unary_stream(twice)), port=port)
 
 
-async def vacant(rig: Rig) -> Served:
-    """A port at which nobody listens any more."""
+async def stopped_server(rig: Rig) -> Served:
+    """Return a stopped server whose port is still reserved."""
     served = await serve(rig)
     await served.server.stop(None)
     return served
 
 
 async def until(channel: grpc.aio.Channel, *states: State) -> State:
-    """Waits for one of these states."""
+    """Wait until the channel is in one of `states`, and return that state."""
     while (state := channel.get_state()) not in states:
         await soon(channel.wait_for_state_change(state))
     return state
 
 
 async def test_channel_is_idle_until_it_is_used(rig: Rig) -> None:
-    """Asking for the state does not connect, unless it is asked to."""
+    """`get_state()` connects only with `try_to_connect=True`."""
     channel = rig.connect(await serve(rig))
     assert channel.get_state() is State.IDLE
     await asyncio.sleep(0.05)
@@ -73,8 +73,7 @@ async def test_channel_is_idle_until_it_is_used(rig: Rig) -> None:
     assert channel.get_state(try_to_connect=True) is State.READY
 
 
-async def test_channel_with_a_call_becomes_ready(rig: Rig) -> None:
-    """The first call connects; `channel_ready()` has nothing to wait for then."""
+async def test_first_call_makes_channel_ready(rig: Rig) -> None:
     channel = rig.connect(await serve(rig))
     assert await soon(channel.unary_unary(path("E"))(b"x")) == b"x"
     assert channel.get_state() is State.READY
@@ -82,9 +81,9 @@ async def test_channel_with_a_call_becomes_ready(rig: Rig) -> None:
 
 
 async def test_channel_ready_connects_and_waits(rig: Rig) -> None:
-    """It waits as long as there is no server, and returns when there is one; several may wait."""
-    served = await vacant(rig)
-    channel = rig.connect(served, options=QUICK)
+    """Several tasks may wait, and all of them return once a server is up."""
+    served = await stopped_server(rig)
+    channel = rig.connect(served, options=FAST_RECONNECT)
     waiting = [asyncio.ensure_future(channel.channel_ready()) for _ in range(3)]
     assert await until(channel, State.TRANSIENT_FAILURE)
     assert not any(waiter.done() for waiter in waiting)
@@ -95,10 +94,10 @@ async def test_channel_ready_connects_and_waits(rig: Rig) -> None:
     assert channel.get_state() is State.READY
 
 
-async def test_channel_whose_server_stops_is_idle_and_returns(rig: Rig) -> None:
-    """A lost connection is not a failure yet; the next call connects again, to a server that may be another."""
+async def test_channel_becomes_idle_when_server_stops_and_reconnects(rig: Rig) -> None:
+    """A lost connection is not a failure. The next call reconnects, possibly to a new server."""
     served = await serve(rig)
-    channel = rig.connect(served, options=QUICK)
+    channel = rig.connect(served, options=FAST_RECONNECT)
     method = channel.unary_unary(path("E"))
     for _ in range(3):
         assert await soon(method(b"x", wait_for_ready=True)) == b"x"
@@ -110,42 +109,40 @@ async def test_channel_whose_server_stops_is_idle_and_returns(rig: Rig) -> None:
     assert await soon(method(b"without waiting")) == b"without waiting"
 
 
-async def test_call_without_server_is_unavailable_at_once(rig: Rig) -> None:
-    """All kinds, from the first on; also with `wait_for_ready=False`, and with a long deadline."""
-    channel = rig.connect(await vacant(rig), options=QUICK)
+async def test_call_without_server_fails_immediately(rig: Rig) -> None:
+    """Every RPC kind fails with UNAVAILABLE, even with a long deadline."""
+    channel = rig.connect(await stopped_server(rig), options=FAST_RECONNECT)
     for more in ({}, {"wait_for_ready": False}, {"timeout": 60}):
         with takes(0):
-            error = await refusal(channel.unary_unary(path("E"))(b"x", **more))
+            error = await rpc_error(channel.unary_unary(path("E"))(b"x", **more))
         assert error.code() is StatusCode.UNAVAILABLE
         assert "127.0.0.1" in error.details()
         assert (
-            await refusal(collect(channel.unary_stream(path("G"))(b"x", **more)))
+            await rpc_error(collect(channel.unary_stream(path("G"))(b"x", **more)))
         ).code() is StatusCode.UNAVAILABLE
         assert (
-            await refusal(channel.stream_unary(path("E"))([b"x"], **more))
+            await rpc_error(channel.stream_unary(path("E"))([b"x"], **more))
         ).code() is StatusCode.UNAVAILABLE
         assert (
-            await refusal(collect(channel.stream_stream(path("E"))([b"x"], **more)))
+            await rpc_error(collect(channel.stream_stream(path("E"))([b"x"], **more)))
         ).code() is StatusCode.UNAVAILABLE
     assert channel.get_state() in (State.TRANSIENT_FAILURE, State.CONNECTING)
 
 
-async def test_call_without_server_recovers_when_it_comes(rig: Rig) -> None:
-    """Failures in a row do not keep the channel from a server that starts at last."""
-    served = await vacant(rig)
-    channel = rig.connect(served, options=QUICK)
+async def test_channel_recovers_after_repeated_failures(rig: Rig) -> None:
+    served = await stopped_server(rig)
+    channel = rig.connect(served, options=FAST_RECONNECT)
     method = channel.unary_unary(path("E"))
     for _ in range(5):
-        assert (await refusal(method(b"x"))).code() is StatusCode.UNAVAILABLE
+        assert (await rpc_error(method(b"x"))).code() is StatusCode.UNAVAILABLE
     await serve(rig, served.port)
     await until(channel, State.READY)
     assert await soon(method(b"x")) == b"x"
 
 
-async def test_call_that_waits_for_ready_is_served_later(rig: Rig) -> None:
-    """All kinds wait; the first server that comes answers them."""
-    served = await vacant(rig)
-    channel = rig.connect(served, options=QUICK)
+async def test_wait_for_ready_calls_of_all_kinds_succeed_once_server_starts(rig: Rig) -> None:
+    served = await stopped_server(rig)
+    channel = rig.connect(served, options=FAST_RECONNECT)
     calls: list[Any] = [
         asyncio.ensure_future(result(call))
         for call in (
@@ -155,21 +152,21 @@ async def test_call_that_waits_for_ready_is_served_later(rig: Rig) -> None:
             channel.stream_stream(path("G"))([b"x"], wait_for_ready=True),
         )
     ]
-    assert (await refusal(channel.unary_unary(path("E"))(b"x"))).code() is StatusCode.UNAVAILABLE
+    assert (await rpc_error(channel.unary_unary(path("E"))(b"x"))).code() is StatusCode.UNAVAILABLE
     await until(channel, State.TRANSIENT_FAILURE)
     assert not any(call.done() for call in calls)
     await serve(rig, served.port)
     assert await soon(asyncio.gather(*calls)) == [b"x"] * 4
 
 
-async def test_call_that_waits_for_ready_keeps_its_deadline(rig: Rig) -> None:
-    """It may wait, not for ever; and it may be cancelled while it waits. (A write does not notice that on grpcio.)"""
-    channel = rig.connect(await vacant(rig), options=QUICK)
+async def test_wait_for_ready_call_can_expire_or_be_cancelled(rig: Rig) -> None:
+    """On grpcio, a pending write does not notice the cancellation."""
+    channel = rig.connect(await stopped_server(rig), options=FAST_RECONNECT)
     method = channel.unary_unary(path("E"))
     patient = method(b"x", wait_for_ready=True)
     streaming = channel.stream_stream(path("G"))(wait_for_ready=True)
     writing = asyncio.ensure_future(streaming.write(b"x"))
-    error = await refusal(method(b"x", wait_for_ready=True, timeout=0.2))
+    error = await rpc_error(method(b"x", wait_for_ready=True, timeout=0.2))
     assert error.code() is StatusCode.DEADLINE_EXCEEDED
     assert not patient.done()
     for call in (patient, streaming):
@@ -181,12 +178,12 @@ async def test_call_that_waits_for_ready_keeps_its_deadline(rig: Rig) -> None:
         await soon(writing)
 
 
-async def test_close_cancels_calls_under_way(rig: Rig) -> None:
-    """All kinds, those too that wait for a server: CANCELLED here, CancelledError in the handlers."""
-    stage = Stage()
-    begin = await stage.open(rig)
+async def test_close_cancels_calls_in_flight(rig: Rig) -> None:
+    """The handlers get CancelledError. Calls that still wait for a server are cancelled too."""
+    handlers = BlockingHandlers()
+    begin = await handlers.open(rig)
     calls = [begin[kind]() for kind in KINDS]
-    assert {await soon(stage.started.get()) for _ in KINDS} == set(KINDS)
+    assert {await soon(handlers.started.get()) for _ in KINDS} == set(KINDS)
     channel = rig.channels[-1]
     reading = asyncio.ensure_future(result(calls[0]))
     await asyncio.sleep(0)
@@ -196,17 +193,17 @@ async def test_close_cancels_calls_under_way(rig: Rig) -> None:
     for call in calls:
         await assert_cancelled(call)
     for _ in KINDS:
-        assert await soon(stage.ended.get()) == "cancelled"
+        assert await soon(handlers.ended.get()) == "cancelled"
 
-    waiting = rig.connect(await vacant(rig), options=QUICK)
+    waiting = rig.connect(await stopped_server(rig), options=FAST_RECONNECT)
     call = waiting.unary_unary(path("E"))(b"x", wait_for_ready=True)
     await until(waiting, State.TRANSIENT_FAILURE)
     await soon(waiting.close())
     await assert_cancelled(call)
 
 
-async def test_close_leaves_a_channel_of_no_use(rig: Rig) -> None:
-    """Calls, waiting and connecting are mistakes then; its state is SHUTDOWN; closing it again is harmless."""
+async def test_closed_channel_raises_usage_error(rig: Rig) -> None:
+    """Its state is SHUTDOWN, and closing it again has no effect."""
     channel = rig.connect(await serve(rig))
     method = channel.unary_unary(path("E"))
     assert await soon(method(b"x")) == b"x"
@@ -232,8 +229,8 @@ async def test_close_leaves_a_channel_of_no_use(rig: Rig) -> None:
     await soon(channel.close(1))
 
 
-async def test_close_of_an_unused_channel_is_quick(rig: Rig) -> None:
-    """Nothing was opened, nothing has to be waited for; `async with` closes, too."""
+async def test_close_of_unused_channel_does_not_wait(rig: Rig) -> None:
+    """Leaving `async with` also closes a channel."""
     served = await serve(rig)
     unused = rig.connect(served)
     with takes(0):
@@ -244,7 +241,7 @@ async def test_close_of_an_unused_channel_is_quick(rig: Rig) -> None:
 
 
 async def test_close_with_grace_waits_for_calls(rig: Rig) -> None:
-    """Those that end in time are answered; new ones are refused at once."""
+    """Calls in flight complete, and new calls are rejected immediately."""
     started = asyncio.Event()
     go = asyncio.Event()
 
@@ -269,22 +266,21 @@ async def test_close_with_grace_waits_for_calls(rig: Rig) -> None:
     assert channel.get_state() is State.SHUTDOWN
 
 
-async def test_close_with_grace_cancels_what_takes_longer(rig: Rig) -> None:
-    """The grace is kept, and not exceeded."""
-    stage = Stage()
-    begin = await stage.open(rig)
+async def test_close_cancels_calls_when_grace_expires(rig: Rig) -> None:
+    handlers = BlockingHandlers()
+    begin = await handlers.open(rig)
     calls = [begin[kind]() for kind in KINDS]
     for _ in KINDS:
-        await soon(stage.started.get())
+        await soon(handlers.started.get())
     with takes(0.2):
         await soon(rig.channels[-1].close(0.2))
     for call in calls:
         await assert_cancelled(call)
-        assert await soon(stage.ended.get()) == "cancelled"
+        assert await soon(handlers.ended.get()) == "cancelled"
 
 
-async def test_close_with_negative_grace_is_a_value_error(rig: Rig) -> None:
-    """The channel stays as it was."""
+async def test_close_with_negative_grace_raises_value_error(rig: Rig) -> None:
+    """The channel remains usable."""
     channel = rig.connect(await serve(rig))
     with pytest.raises(ValueError, match="grace"):
         await channel.close(-1)

@@ -1,4 +1,4 @@
-"""How calls end: every status code, every way a handler sets it, and what reaches the caller."""
+"""Tests of status codes and details: how a handler sets them and what the client receives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from google.protobuf import any_pb2
 from google.rpc import code_pb2, error_details_pb2, status_pb2
 from grpc_status import rpc_status
 
-from tests.wire.pairs import GRPCIO, Context, Rig, refusal, soon, unary_stream, unary_unary
+from tests.wire.pairs import GRPCIO, Context, Rig, rpc_error, soon, unary_stream, unary_unary
 
 StatusCode = grpc.StatusCode
 CODES = [code for code in StatusCode if code is not StatusCode.OK]
@@ -30,7 +30,7 @@ DETAILS = {
 
 
 async def read_all(call: Any) -> tuple[list[bytes], StatusCode, str]:
-    """The messages of a stream, its code and its details."""
+    """Read a stream to its end, and return its messages, status code and details."""
     got: list[bytes] = []
     try:
         async for message in call:
@@ -41,31 +41,30 @@ async def read_all(call: Any) -> tuple[list[bytes], StatusCode, str]:
 
 
 async def test_abort_with_every_code_reaches_the_caller(rig: Rig) -> None:
-    """Code and details are those that the handler gave, for all sixteen codes of failure."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.abort(CODES[request[0]], f"details {request[0]}")
 
     call = await rig.unary_unary(handler)
     for index, code in enumerate(CODES):
-        error = await refusal(call(bytes([index])))
+        error = await rpc_error(call(bytes([index])))
         assert (error.code(), error.details()) == (code, f"details {index}")
 
 
 @pytest.mark.parametrize("details", DETAILS.values(), ids=DETAILS)
 async def test_details_of_any_text_arrive_unchanged(rig: Rig, details: str) -> None:
-    """Details are percent-encoded on their way, and decoded again."""
+    """Details are percent-encoded on the wire."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.abort(StatusCode.ABORTED, details)
 
     call = await rig.unary_unary(handler)
-    error = await refusal(call(b""))
+    error = await rpc_error(call(b""))
     assert (error.code(), error.details()) == (StatusCode.ABORTED, details)
 
 
-async def test_error_of_a_call_says_code_details_and_metadata(rig: Rig) -> None:
-    """What is raised is an AioRpcError with plain methods; the call itself tells the same by coroutines."""
+async def test_error_and_call_expose_code_details_and_metadata(rig: Rig) -> None:
+    """The AioRpcError has synchronous accessors, and the call has asynchronous ones."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.send_initial_metadata((("early", "1"),))
@@ -74,7 +73,7 @@ async def test_error_of_a_call_says_code_details_and_metadata(rig: Rig) -> None:
         )
 
     call = (await rig.unary_unary(handler))(b"")
-    error = await refusal(call)
+    error = await rpc_error(call)
     assert isinstance(error, grpc.RpcError)
     assert error.initial_metadata() == await call.initial_metadata() == (("early", "1"),)
     late = (("late", "2"), ("late", "3"), ("raw-bin", b"\x00\xff"))
@@ -177,7 +176,7 @@ async def raise_error(context: Context) -> bytes:
     raise ValueError("100 % böse")
 
 
-async def raise_time_out(context: Context) -> bytes:
+async def raise_timeout(context: Context) -> bytes:
     raise TimeoutError
 
 
@@ -208,14 +207,14 @@ FAILURES: list[tuple[Any, StatusCode, str]] = [
     (set_and_abort, StatusCode.ABORTED, "aborted"),
     (set_details_and_raise, StatusCode.UNKNOWN, "Unexpected <class 'ValueError'>: boom"),
     (raise_error, StatusCode.UNKNOWN, "Unexpected <class 'ValueError'>: 100 % böse"),
-    (raise_time_out, StatusCode.UNKNOWN, "Unexpected <class 'TimeoutError'>: "),
+    (raise_timeout, StatusCode.UNKNOWN, "Unexpected <class 'TimeoutError'>: "),
 ]
 
 
-async def test_failing_handlers_of_all_sorts_give_code_and_details(
+async def test_failing_handler_produces_expected_code_and_details(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Aborts, codes that are set, and exceptions: the caller sees what the handler meant, by async and by generator."""
+    """The cases cover aborts, `set_code()` and exceptions, in unary and streaming handlers."""
     caplog.set_level(logging.CRITICAL)
 
     async def unary(request: bytes, context: Context) -> Any:
@@ -228,7 +227,7 @@ async def test_failing_handlers_of_all_sorts_give_code_and_details(
     channel = await rig.open(Unary=unary_unary(unary), Stream=unary_stream(stream))
     wrong = []
     for index, (how, code, details) in enumerate(FAILURES):
-        error = await refusal(channel.unary_unary("/wire.test.Service/Unary")(bytes([index])))
+        error = await rpc_error(channel.unary_unary("/wire.test.Service/Unary")(bytes([index])))
         if (error.code(), error.details()) != (code, details):
             wrong.append(f"{how.__name__}: {error.code()} {error.details()!r}")
         got = await soon(read_all(channel.unary_stream("/wire.test.Service/Stream")(bytes([index]))))
@@ -238,13 +237,13 @@ async def test_failing_handlers_of_all_sorts_give_code_and_details(
 
 
 @pytest.mark.parametrize("how", [raise_error_of_a_call, return_number])
-async def test_errors_with_long_texts_are_unknown(rig: Rig, how: Any) -> None:
-    """The error of another call is not a status of this one; nor can anything but bytes be sent without a serializer."""
+async def test_foreign_rpc_error_or_non_bytes_response_is_unknown(rig: Rig, how: Any) -> None:
+    """The status of another call is not propagated, and only bytes can be sent without a serializer."""
 
     async def handler(request: bytes, context: Context) -> Any:
         return await how(context)
 
-    error = await refusal((await rig.unary_unary(handler))(b""))
+    error = await rpc_error((await rig.unary_unary(handler))(b""))
     assert error.code() is StatusCode.UNKNOWN
     assert error.details().startswith("Unexpected <class ")
 
@@ -274,8 +273,8 @@ async def return_none(context: Context) -> None:
     ("how", "answer"),
     [(set_ok_by_number, b"fine"), (set_ok, b"fine"), (set_details_alone, b"fine"), (return_none, b"")],
 )
-async def test_calls_that_succeed_have_ok_and_no_details(rig: Rig, how: Any, answer: bytes) -> None:
-    """Details of a success are not shown; a handler that returns None answers an empty message."""
+async def test_successful_call_has_ok_and_no_details(rig: Rig, how: Any, answer: bytes) -> None:
+    """Details set on a successful call are dropped, and returning None sends an empty message."""
 
     async def handler(request: bytes, context: Context) -> Any:
         return await how(context)
@@ -288,7 +287,7 @@ async def test_calls_that_succeed_have_ok_and_no_details(rig: Rig, how: Any, ans
 
 
 async def test_abort_with_ok_raises_in_the_handler(rig: Rig) -> None:
-    """A success cannot be aborted with: the handler learns it. Its caller fails as UNKNOWN; grpcio lets it wait."""
+    """With kvwire, the client gets UNKNOWN. A grpcio server leaves the client waiting."""
     raised: asyncio.Future[Exception] = asyncio.get_running_loop().create_future()
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -304,32 +303,32 @@ async def test_abort_with_ok_raises_in_the_handler(rig: Rig) -> None:
         await soon(raised)
         call.cancel()
     else:
-        assert (await refusal(method(b""))).code() is StatusCode.UNKNOWN
+        assert (await rpc_error(method(b""))).code() is StatusCode.UNKNOWN
 
 
-async def test_context_before_and_after_a_code_is_set_tells_it(rig: Rig) -> None:
-    """Interceptors that log need `code()`, `details()` and `trailing_metadata()`: what was set is told."""
-    told: list[Any] = []
+async def test_context_returns_code_details_and_trailers_that_were_set(rig: Rig) -> None:
+    """Logging interceptors depend on these accessors."""
+    observed: list[Any] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
-        told.append((context.code(), context.details(), tuple(context.trailing_metadata())))
+        observed.append((context.code(), context.details(), tuple(context.trailing_metadata())))
         context.set_code(StatusCode.NOT_FOUND)
         context.set_details("söme")
         context.set_trailing_metadata((("a", "b"),))
-        told.append((context.code(), context.details(), tuple(context.trailing_metadata())))
+        observed.append((context.code(), context.details(), tuple(context.trailing_metadata())))
         assert not context.done()
         assert not context.cancelled()
         return b""
 
-    await refusal((await rig.unary_unary(handler))(b""))
-    before, after = told
+    await rpc_error((await rig.unary_unary(handler))(b""))
+    before, after = observed
     assert before[0] in (None, StatusCode.OK, 0)
     assert before[1:] == ("", ())
     assert after == (StatusCode.NOT_FOUND, "söme", (("a", "b"),))
 
 
 async def test_rich_status_in_trailers_is_read_by_grpc_status(rig: Rig) -> None:
-    """`grpc-status-details-bin` carries a google.rpc.Status with its details."""
+    """The trailer `grpc-status-details-bin` carries a google.rpc.Status with its details."""
     rich = any_pb2.Any()
     rich.Pack(error_details_pb2.ErrorInfo(reason="LEADER_CHANGED", domain="test", metadata={"leader": "n2"}))
     status = status_pb2.Status(code=code_pb2.FAILED_PRECONDITION, message="not thé leader", details=[rich])
@@ -338,13 +337,13 @@ async def test_rich_status_in_trailers_is_read_by_grpc_status(rig: Rig) -> None:
         await context.abort_with_status(rpc_status.to_status(status))
 
     call = (await rig.unary_unary(handler))(b"")
-    error = await refusal(call)
+    error = await rpc_error(call)
     assert rpc_status.from_call(_Snapshot(error)) == status
     assert error.code() is StatusCode.FAILED_PRECONDITION
 
 
 class _Snapshot:
-    """What `rpc_status.from_call()` reads."""
+    """An adapter with the methods that `rpc_status.from_call()` needs."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
         self.code = error.code

@@ -1,4 +1,4 @@
-"""Many calls at once on one connection, and limits on how many."""
+"""Tests of many concurrent calls on one connection, and of concurrency limits."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.wire.pairs import (
     Rig,
     collect,
     path,
-    refusal,
+    rpc_error,
     soon,
     stream_stream,
     unary_stream,
@@ -26,31 +26,31 @@ from tests.wire.pairs import (
 StatusCode = grpc.StatusCode
 
 
-class Crowd:
-    """A handler that lets nobody go before so many are there."""
+class ConcurrencyProbe:
+    """Handlers that record their peak concurrency. `join` blocks until `size` calls have arrived."""
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.here = 0
-        self.most = 0
+        self.running = 0
+        self.peak = 0
         self.complete = asyncio.Event()
 
     async def join(self, request: bytes, context: Context) -> bytes:
-        self.here += 1
-        self.most = max(self.most, self.here)
-        if self.here == self.size:
+        self.running += 1
+        self.peak = max(self.peak, self.running)
+        if self.running == self.size:
             self.complete.set()
         try:
             await self.complete.wait()
         finally:
-            self.here -= 1
+            self.running -= 1
         return request
 
-    async def pass_by(self, request: bytes, context: Context) -> bytes:
-        self.here += 1
-        self.most = max(self.most, self.here)
+    async def sleep_briefly(self, request: bytes, context: Context) -> bytes:
+        self.running += 1
+        self.peak = max(self.peak, self.running)
         await asyncio.sleep(0.001)
-        self.here -= 1
+        self.running -= 1
         return request
 
 
@@ -59,18 +59,17 @@ async def echo(request: bytes, context: Context) -> bytes:
 
 
 @pytest.mark.slow
-async def test_thousand_calls_at_once_are_all_in_their_handlers(rig: Rig) -> None:
-    """Each waits for the last: one connection carries them together, and each gets its own answer."""
-    crowd = Crowd(1000)
-    method = await rig.unary_unary(crowd.join)
+async def test_thousand_calls_run_concurrently_on_one_connection(rig: Rig) -> None:
+    """Each handler waits for the last one to start, and each call gets its own response."""
+    probe = ConcurrencyProbe(1000)
+    method = await rig.unary_unary(probe.join)
     requests = [b"%d" % number for number in range(1000)]
     assert await soon(asyncio.gather(*map(method, requests))) == requests
-    assert crowd.most == 1000
+    assert probe.peak == 1000
 
 
 @pytest.mark.slow
-async def test_hundreds_of_streams_at_once_get_their_own(rig: Rig) -> None:
-    """Streams of responses and of both, opened together, read in turns."""
+async def test_concurrent_streams_receive_their_own_messages(rig: Rig) -> None:
 
     async def count(request: bytes, context: Context) -> AsyncIterator[bytes]:
         for number in range(3):
@@ -85,19 +84,21 @@ async def test_hundreds_of_streams_at_once_get_their_own(rig: Rig) -> None:
     both = channel.stream_stream(path("B"))
     calls = [collect(streams(b"%d" % number)) for number in range(250)]
     calls += [collect(both([b"%d" % number, b"end"])) for number in range(250)]
-    wanted: list[Any] = [[b"%d %d" % (number, turn) for turn in range(3)] for number in range(250)]
+    wanted: list[Any] = [[b"%d %d" % (number, index) for index in range(3)] for number in range(250)]
     wanted += [[b"%d" % number, b"end"] for number in range(250)]
     assert await soon(asyncio.gather(*calls)) == wanted
 
 
-async def test_calls_beyond_concurrent_streams_wait_their_turn(rig: Rig) -> None:
-    """`grpc.max_concurrent_streams` of the server: the client queues what is beyond, and nothing is refused.
+async def test_client_queues_calls_above_max_concurrent_streams(rig: Rig) -> None:
+    """A kvwire server refuses none of them.
 
-    (grpcio's server refuses streams now and then, where it has answered one and not forgotten it yet.)
+    A grpcio server occasionally refuses a stream, because it still counts one that it has answered.
     """
-    crowd = Crowd(0)
-    method = await rig.unary_unary(crowd.pass_by, server={"options": [("grpc.max_concurrent_streams", 7)]})
-    await soon(method(b"first"))  # (Before the server's settings are here, a client may send more.)
+    probe = ConcurrencyProbe(0)
+    method = await rig.unary_unary(
+        probe.sleep_briefly, server={"options": [("grpc.max_concurrent_streams", 7)]}
+    )
+    await soon(method(b"first"))  # Until the server's SETTINGS arrive, a client may exceed the limit.
     requests = [b"%d" % number for number in range(300)]
     answers = await soon(asyncio.gather(*map(method, requests), return_exceptions=True))
     if rig.pair.server.name == GRPCIO:
@@ -105,11 +106,11 @@ async def test_calls_beyond_concurrent_streams_wait_their_turn(rig: Rig) -> None
         assert {error.code() for error in refused} <= {StatusCode.UNAVAILABLE}
     else:
         assert answers == requests
-    assert crowd.most <= 7
+    assert probe.peak <= 7
 
 
-async def test_calls_that_wait_their_turn_can_be_cancelled(rig: Rig) -> None:
-    """In the client's queue, by hand and by deadline; those that stay are served when there is room."""
+async def test_queued_calls_can_be_cancelled_or_expire(rig: Rig) -> None:
+    """The remaining calls are served when a stream becomes available."""
     go = asyncio.Event()
     started = asyncio.Event()
 
@@ -126,7 +127,7 @@ async def test_calls_that_wait_their_turn_can_be_cancelled(rig: Rig) -> None:
     holding = channel.unary_unary(path("P"))(b"x")
     await soon(started.wait())
     queued = [echo_(b"%d" % number) for number in range(5)]
-    late = await refusal(echo_(b"late", timeout=0.1))
+    late = await rpc_error(echo_(b"late", timeout=0.1))
     assert late.code() is StatusCode.DEADLINE_EXCEEDED
     assert queued[1].cancel()
     assert await soon(queued[1].code()) is StatusCode.CANCELLED
@@ -135,12 +136,12 @@ async def test_calls_that_wait_their_turn_can_be_cancelled(rig: Rig) -> None:
     assert await soon(holding) == b"x"
     for number in (0, 2, 3, 4):
         if rig.pair.server.name == GRPCIO and await soon(queued[number].code()) is StatusCode.UNAVAILABLE:
-            continue  # It was sent, and refused as in the test above.
+            continue  # grpcio refused the stream, as in the test above.
         assert await soon(queued[number]) == b"%d" % number
 
 
-async def test_calls_above_maximum_concurrent_rpcs_are_refused(rig: Rig) -> None:
-    """RESOURCE_EXHAUSTED at once, over all connections; room that becomes free is used."""
+async def test_calls_above_maximum_concurrent_rpcs_are_rejected(rig: Rig) -> None:
+    """They fail with RESOURCE_EXHAUSTED until a running call ends."""
     go = asyncio.Event()
     started: asyncio.Queue[None] = asyncio.Queue()
 
@@ -154,7 +155,7 @@ async def test_calls_above_maximum_concurrent_rpcs_are_refused(rig: Rig) -> None
     for _ in calls:
         await soon(started.get())
     for _ in range(3):
-        error = await refusal(method(b"one too many"))
+        error = await rpc_error(method(b"one too many"))
         assert (error.code(), error.details()) == (
             StatusCode.RESOURCE_EXHAUSTED,
             "Concurrent RPC limit exceeded!",
@@ -166,8 +167,8 @@ async def test_calls_above_maximum_concurrent_rpcs_are_refused(rig: Rig) -> None
         assert await soon(method(b"again")) == b"again"
 
 
-async def test_calls_that_end_in_any_way_make_room_again(rig: Rig) -> None:
-    """Errors, cancellations and deadlines count down as answers do: the limit is never used up."""
+async def test_failed_calls_release_their_concurrency_slot(rig: Rig) -> None:
+    """Aborted, cancelled and expired calls must not use up the limit."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         if request == b"abort":
@@ -179,20 +180,20 @@ async def test_calls_that_end_in_any_way_make_room_again(rig: Rig) -> None:
     channel = await rig.open(H=unary_unary(handler), server={"maximum_concurrent_rpcs": 1})
     method = channel.unary_unary(path("H"))
     for _ in range(5):
-        assert (await refusal(method(b"abort"))).code() is StatusCode.ABORTED
-        assert (await refusal(method(b"wait", timeout=0.02))).code() is StatusCode.DEADLINE_EXCEEDED
+        assert (await rpc_error(method(b"abort"))).code() is StatusCode.ABORTED
+        assert (await rpc_error(method(b"wait", timeout=0.02))).code() is StatusCode.DEADLINE_EXCEEDED
         call = method(b"wait")
         await asyncio.sleep(0)
         call.cancel()
-        assert (await refusal(channel.unary_unary(path("Unknown"))(b""))).code() in (
+        assert (await rpc_error(channel.unary_unary(path("Unknown"))(b""))).code() in (
             StatusCode.UNIMPLEMENTED,
-            StatusCode.RESOURCE_EXHAUSTED,  # (The cancellation is still on its way.)
+            StatusCode.RESOURCE_EXHAUSTED,  # The cancellation is still in flight.
         )
         await _until_served(method)
 
 
 async def _until_served(method: Any) -> None:
-    """Calls until there is room, which nothing but RESOURCE_EXHAUSTED may deny."""
+    """Retry while the call fails with RESOURCE_EXHAUSTED, and assert that it then succeeds."""
     async with asyncio.timeout(guard_s()):
         while (code := await (call := method(b"x")).code()) is StatusCode.RESOURCE_EXHAUSTED:
             pass

@@ -1,6 +1,7 @@
-"""Calls that do not fit: unknown methods, requests too many or too few, serializers that fail.
+"""Tests of invalid calls: unknown methods, too many or too few messages, and failing serializers.
 
-Where grpcio leaves a caller waiting for ever, or hands out None for an answer, kvwire refuses: those cases name both outcomes.
+Where grpcio leaves the client waiting or returns None as the response, kvwire fails the call. Those tests
+assert both behaviours.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.wire.pairs import (
     Rig,
     collect,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     stream_stream,
@@ -63,7 +64,7 @@ async def copy(requests: AsyncIterator[bytes], context: Context) -> AsyncIterato
     "unknown", ["/wire.test.Service/Nope", "/other.Service/Echo", "/wire.test.Service/", "/", "//", "noslash"]
 )
 async def test_unknown_method_of_any_kind_is_unimplemented(rig: Rig, unknown: str) -> None:
-    """A path that no handler knows is refused, for all four kinds of call, and the connection goes on."""
+    """The connection remains usable afterwards."""
     channel = await rig.open(Echo=unary_unary(echo))
     requests = [b"a", b"b"]
     for call in (
@@ -72,22 +73,19 @@ async def test_unknown_method_of_any_kind_is_unimplemented(rig: Rig, unknown: st
         channel.stream_unary(unknown)(requests),
         collect(channel.stream_stream(unknown)(requests)),
     ):
-        code = (await refusal(call)).code()
-        lost = (
-            rig.pair.client.name == GRPCIO and code is StatusCode.INTERNAL
-        )  # (A request that it could not send any more.)
+        code = (await rpc_error(call)).code()
+        # A grpcio client reports INTERNAL if the call ended before it could send a request.
+        lost = rig.pair.client.name == GRPCIO and code is StatusCode.INTERNAL
         assert code is StatusCode.UNIMPLEMENTED or lost
     assert await soon(channel.unary_unary(path("Echo"))(b"still here")) == b"still here"
 
 
-async def test_server_without_services_refuses_as_unimplemented(rig: Rig) -> None:
-    """A server may be started before anything is registered."""
+async def test_server_without_services_returns_unimplemented(rig: Rig) -> None:
     channel = rig.connect(await rig.serve())
-    assert (await refusal(channel.unary_unary(path("Echo"))(b""))).code() is StatusCode.UNIMPLEMENTED
+    assert (await rpc_error(channel.unary_unary(path("Echo"))(b""))).code() is StatusCode.UNIMPLEMENTED
 
 
-async def test_handlers_of_several_services_are_asked_in_order(rig: Rig) -> None:
-    """The first generic handler that knows a path serves it."""
+async def test_first_matching_generic_handler_serves_the_call(rig: Rig) -> None:
 
     async def other(request: bytes, context: Context) -> bytes:
         return b"other"
@@ -99,8 +97,7 @@ async def test_handlers_of_several_services_are_asked_in_order(rig: Rig) -> None
     assert await soon(channel.unary_unary(path("B"))(b"echo")) == b"other"
 
 
-async def test_serializers_of_both_sides_see_each_message(rig: Rig) -> None:
-    """Requests and responses of all four kinds pass through both serializers and both deserializers."""
+async def test_serializers_apply_to_every_message_on_both_sides(rig: Rig) -> None:
     both = {
         "request_deserializer": lambda raw: int(raw) * 2,
         "response_serializer": lambda number: b"%d" % (number + 1),
@@ -122,8 +119,7 @@ async def test_serializers_of_both_sides_see_each_message(rig: Rig) -> None:
     assert await soon(collect(channel.stream_stream(path("B"), *sides)([5, 6]))) == [[11], [13]]
 
 
-async def test_serializer_of_server_failing_ends_calls_as_unknown(rig: Rig) -> None:
-    """What the server cannot read, or cannot write, is its error: UNKNOWN, never a hanging call."""
+async def test_server_serializer_failure_ends_call_with_unknown(rig: Rig) -> None:
     channel = await rig.open(
         UIn=unary_unary(echo, request_deserializer=fails),
         UOut=unary_unary(echo, response_serializer=fails),
@@ -142,12 +138,12 @@ async def test_serializer_of_server_failing_ends_calls_as_unknown(rig: Rig) -> N
         "B": lambda name: collect(channel.stream_stream(name)([b"a"])),
     }
     for method in ("UIn", "UOut", "USort", "GIn", "GOut", "CIn", "COut", "BIn", "BOut"):
-        error = await refusal(calls[method[0]](path(method)))
+        error = await rpc_error(calls[method[0]](path(method)))
         assert error.code() is StatusCode.UNKNOWN, method
 
 
-async def test_deserializer_of_client_failing_gives_no_wrong_answer(rig: Rig) -> None:
-    """grpcio logs it and hands out None; kvwire ends the call as INTERNAL. The connection goes on."""
+async def test_client_deserializer_failure_ends_call_with_internal(rig: Rig) -> None:
+    """grpcio instead logs the error and returns None. The connection remains usable."""
     channel = await rig.open(U=unary_unary(echo), G=unary_stream(twice))
     unary = channel.unary_unary(path("U"), None, fails)(b"a")
     stream = channel.unary_stream(path("G"), None, fails)(b"a")
@@ -155,16 +151,16 @@ async def test_deserializer_of_client_failing_gives_no_wrong_answer(rig: Rig) ->
         assert await soon(unary) is None
         assert await soon(collect(stream)) == [None, None]
     else:
-        assert (await refusal(unary)).code() is StatusCode.INTERNAL
-        assert (await refusal(collect(stream))).code() is StatusCode.INTERNAL
+        assert (await rpc_error(unary)).code() is StatusCode.INTERNAL
+        assert (await rpc_error(collect(stream))).code() is StatusCode.INTERNAL
     assert await soon(channel.unary_unary(path("U"))(b"on")) == b"on"
 
 
 @pytest.mark.parametrize(
     "request_", ["text", 5, bytearray(b"x"), object()], ids=["str", "int", "bytearray", "object"]
 )
-async def test_request_that_is_no_bytes_raises_type_error(rig: Rig, request_: Any) -> None:
-    """Without a serializer only bytes can be sent: the caller's mistake is told by TypeError, and nothing is sent."""
+async def test_non_bytes_request_without_serializer_raises_type_error(rig: Rig, request_: Any) -> None:
+    """Nothing reaches the server."""
     called: list[bytes] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -178,9 +174,8 @@ async def test_request_that_is_no_bytes_raises_type_error(rig: Rig, request_: An
     assert called == [b"on"]
 
 
-async def test_second_request_of_unary_method_is_refused(rig: Rig) -> None:
-    """A caller that streams two messages to a method that takes one gets UNIMPLEMENTED, and no handler has seen the first;
-    grpcio answers that and drops the second."""
+async def test_second_request_to_unary_method_is_rejected(rig: Rig) -> None:
+    """kvwire returns UNIMPLEMENTED without running the handler. grpcio ignores the second request."""
     called: list[bytes] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -198,13 +193,13 @@ async def test_second_request_of_unary_method_is_refused(rig: Rig) -> None:
         assert await soon(unary) == b"a"
         assert await soon(streamed) == [b"a"]
     else:
-        assert (await refusal(unary)).code() is StatusCode.UNIMPLEMENTED
-        assert (await refusal(streamed)).code() is StatusCode.UNIMPLEMENTED
+        assert (await rpc_error(unary)).code() is StatusCode.UNIMPLEMENTED
+        assert (await rpc_error(streamed)).code() is StatusCode.UNIMPLEMENTED
         assert called == []
 
 
-async def test_missing_request_of_unary_method_is_refused(rig: Rig) -> None:
-    """A caller that closes without a message gets UNIMPLEMENTED; grpcio lets it wait."""
+async def test_missing_request_to_unary_method_is_rejected(rig: Rig) -> None:
+    """kvwire returns UNIMPLEMENTED. grpcio leaves the client waiting."""
     called: list[bytes] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -216,24 +211,24 @@ async def test_missing_request_of_unary_method_is_refused(rig: Rig) -> None:
         yield request
 
     channel = await rig.open(U=unary_unary(handler), G=unary_stream(stream))
-    patience = 0.1 if rig.pair.server.name == GRPCIO else FOREVER_S
+    timeout_s = 0.1 if rig.pair.server.name == GRPCIO else FOREVER_S
     code = StatusCode.DEADLINE_EXCEEDED if rig.pair.server.name == GRPCIO else StatusCode.UNIMPLEMENTED
-    assert (await refusal(channel.stream_unary(path("U"))([], timeout=patience))).code() is code
-    assert (await refusal(collect(channel.stream_stream(path("G"))([], timeout=patience)))).code() is code
+    assert (await rpc_error(channel.stream_unary(path("U"))([], timeout=timeout_s))).code() is code
+    assert (await rpc_error(collect(channel.stream_stream(path("G"))([], timeout=timeout_s)))).code() is code
     assert called == []
 
 
-async def test_second_response_of_unary_call_is_refused(rig: Rig) -> None:
-    """A server that answers twice gives UNIMPLEMENTED at a caller of one answer; grpcio waits for its deadline."""
+async def test_second_response_to_unary_call_is_rejected(rig: Rig) -> None:
+    """kvwire fails the call with UNIMPLEMENTED. grpcio waits until the deadline."""
     channel = await rig.open(G=unary_stream(twice))
-    patience = 0.1 if rig.pair.client.name == GRPCIO else FOREVER_S
+    timeout_s = 0.1 if rig.pair.client.name == GRPCIO else FOREVER_S
     code = StatusCode.DEADLINE_EXCEEDED if rig.pair.client.name == GRPCIO else StatusCode.UNIMPLEMENTED
-    assert (await refusal(channel.unary_unary(path("G"))(b"", timeout=patience))).code() is code
-    assert (await refusal(channel.stream_unary(path("G"))([b""], timeout=patience))).code() is code
+    assert (await rpc_error(channel.unary_unary(path("G"))(b"", timeout=timeout_s))).code() is code
+    assert (await rpc_error(channel.stream_unary(path("G"))([b""], timeout=timeout_s))).code() is code
 
 
-async def test_missing_response_of_unary_call_is_no_answer(rig: Rig) -> None:
-    """A server that says OK and nothing else: grpcio hands out None, kvwire refuses by UNIMPLEMENTED."""
+async def test_missing_response_to_unary_call_is_rejected(rig: Rig) -> None:
+    """The server sends OK without a message. kvwire fails with UNIMPLEMENTED, and grpcio returns None."""
 
     async def nothing(request: bytes, context: Context) -> AsyncIterator[bytes]:
         return
@@ -243,11 +238,11 @@ async def test_missing_response_of_unary_call_is_no_answer(rig: Rig) -> None:
     if rig.pair.client.name == GRPCIO:
         assert await soon(call) is None
     else:
-        assert (await refusal(call)).code() is StatusCode.UNIMPLEMENTED
+        assert (await rpc_error(call)).code() is StatusCode.UNIMPLEMENTED
 
 
 async def test_request_iterator_that_raises_cancels_the_call(rig: Rig) -> None:
-    """An error in the caller's own iterator ends the call on both sides."""
+    """The call ends on both the client and the server."""
     reading = asyncio.Event()
     ended = asyncio.Event()
 
@@ -259,7 +254,7 @@ async def test_request_iterator_that_raises_cancels_the_call(rig: Rig) -> None:
         finally:
             ended.set()
 
-    def plain() -> Any:
+    def synchronous() -> Any:
         yield b"a"
         raise KeyError("mine")
 
@@ -269,7 +264,7 @@ async def test_request_iterator_that_raises_cancels_the_call(rig: Rig) -> None:
         raise KeyError("mine")
 
     method = await rig.stream_unary(handler)
-    for requests in (plain(), asynchronous()):
+    for requests in (synchronous(), asynchronous()):
         call = method(requests)
         with pytest.raises(asyncio.CancelledError):
             await soon(call)

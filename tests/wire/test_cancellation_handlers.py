@@ -1,4 +1,4 @@
-"""Cancellation as handlers see it: where they wait, what they may still say, and their callbacks."""
+"""Tests of how handlers, their contexts and their done callbacks observe cancellation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.wire.pairs import Context, Rig, path, soon, unary_stream, unary_unary
 
 @pytest.mark.parametrize("style", ["generator", "write"])
 async def test_cancel_during_response_stream_stops_the_handler(rig: Rig, style: str) -> None:
-    """A handler in the midst of sending is cancelled where it waits, and its `finally` runs."""
+    """The handler is cancelled at its current await, and its `finally` block runs."""
     ended: asyncio.Queue[str] = asyncio.Queue()
 
     async def generator(request: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -60,13 +60,13 @@ async def _cancel_at_third(call: Any, got: list[bytes]) -> None:
 
 @pytest.mark.parametrize("style", ["generator", "write"])
 async def test_cancel_while_response_is_blocked_stops_the_handler(rig: Rig, style: str) -> None:
-    """A handler that waits for a caller who reads nothing is freed when the caller goes."""
+    """The handler is blocked by flow control because the client does not read."""
     ended: asyncio.Queue[int] = asyncio.Queue()
     blocked = asyncio.Event()
     written = 0
 
     async def watch() -> None:
-        """Sets `blocked` when nothing was written for a while."""
+        """Set `blocked` once the handler has stopped making progress."""
         last = -1
         while last != written or not written:
             last = written
@@ -99,9 +99,9 @@ async def test_cancel_while_response_is_blocked_stops_the_handler(rig: Rig, styl
 
 
 async def test_cancel_during_request_stream_stops_both_sides(rig: Rig) -> None:
-    """Writing afterwards is an invalid state; the handler does not take what it got for complete.
+    """Later writes fail, and the handler does not mistake the cancelled stream for a complete one.
 
-    (On grpcio it may: the iterator ends first, and the handler is cancelled at its next step.)
+    On grpcio, the request iterator may end normally before the handler is cancelled.
     """
     reading = asyncio.Event()
     ended = asyncio.Queue[str]()
@@ -128,8 +128,8 @@ async def test_cancel_during_request_stream_stops_both_sides(rig: Rig) -> None:
     await assert_unwound(rig, ended)
 
 
-async def test_cancel_while_the_handler_reads_by_method_stops_it(rig: Rig) -> None:
-    """`context.read()` of a cancelled call raises CancelledError (on grpcio perhaps the next step, after an EOF)."""
+async def test_cancel_interrupts_context_read(rig: Rig) -> None:
+    """On grpcio, `context.read()` may return EOF before the handler is cancelled."""
     reading = asyncio.Event()
     ended = asyncio.Queue[str]()
 
@@ -150,10 +150,7 @@ async def test_cancel_while_the_handler_reads_by_method_stops_it(rig: Rig) -> No
     await assert_unwound(rig, ended)
 
 
-async def test_abort_in_a_cancelled_handler_reaches_nobody(
-    rig: Rig, caplog: pytest.LogCaptureFixture
-) -> None:
-    """What a handler says after its call was cancelled goes nowhere, and breaks nothing."""
+async def test_abort_after_cancellation_is_ignored(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL)
     started = asyncio.Event()
     ended = asyncio.Event()
@@ -181,8 +178,8 @@ async def test_abort_in_a_cancelled_handler_reaches_nobody(
     assert await soon(channel.unary_unary(path("E"))(b"on")) == b"on"
 
 
-async def test_abort_racing_a_cancel_gives_one_of_both(rig: Rig) -> None:
-    """Whoever comes first: the caller sees a cancelled call or the handler's code, and never hangs."""
+async def test_race_of_abort_and_cancel_has_one_winner(rig: Rig) -> None:
+    """The client sees either CANCELLED or the handler's code, and never hangs."""
     go = asyncio.Event()
     started: asyncio.Queue[None] = asyncio.Queue()
 
@@ -196,8 +193,8 @@ async def test_abort_racing_a_cancel_gives_one_of_both(rig: Rig) -> None:
     for _ in calls:
         await soon(started.get())
     go.set()
-    for turn, call in enumerate(calls):
-        if turn % 4 == 0:
+    for index, call in enumerate(calls):
+        if index % 4 == 0:
             await asyncio.sleep(0)
         performed = call.cancel()
         code = await soon(call.code())
@@ -208,14 +205,14 @@ async def test_abort_racing_a_cancel_gives_one_of_both(rig: Rig) -> None:
 async def test_done_callbacks_of_handler_fire_once_however_it_ends(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After success, abort, exception and cancellation, each callback is called once, with the context."""
+    """Each callback receives the context after a success, an abort, an exception or a cancellation."""
     caplog.set_level(logging.CRITICAL)
     started: asyncio.Queue[None] = asyncio.Queue()
-    told: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
+    observed: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
 
     async def handler(request: bytes, context: Context) -> bytes:
-        context.add_done_callback(lambda given: told.put_nowait(("first", given is context)))
-        context.add_done_callback(lambda given: told.put_nowait(("second", given is context)))
+        context.add_done_callback(lambda given: observed.put_nowait(("first", given is context)))
+        context.add_done_callback(lambda given: observed.put_nowait(("second", given is context)))
         if request == b"wait":
             started.put_nowait(None)
             await asyncio.Event().wait()
@@ -232,18 +229,18 @@ async def test_done_callbacks_of_handler_fire_once_however_it_ends(
             await soon(started.get())
             call.cancel()
         await soon(call.code())
-        assert sorted([await soon(told.get()), await soon(told.get())]) == [
+        assert sorted([await soon(observed.get()), await soon(observed.get())]) == [
             ("first", True),
             ("second", True),
         ], request
     await asyncio.sleep(0.02)
-    assert told.empty()
+    assert observed.empty()
 
 
-async def test_handler_that_swallows_its_cancellation_harms_nobody(
+async def test_handler_that_swallows_cancellation_does_not_affect_other_calls(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may go on; what it returns or writes is dropped."""
+    """The handler may keep running, but its responses are dropped."""
     caplog.set_level(logging.CRITICAL)
     started = asyncio.Event()
     ended = asyncio.Event()
@@ -273,29 +270,29 @@ async def test_handler_that_swallows_its_cancellation_harms_nobody(
 
 @pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("timeout", [None, 0.2], ids=["cancel", "deadline"])
-async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | None) -> None:
-    """`done()` and `cancelled()` while the handler is unwound, in its callbacks, and for who kept the context."""
+async def test_context_of_cancelled_call_is_done_and_cancelled(rig: Rig, timeout: float | None) -> None:
+    """This holds while the handler unwinds, in its done callbacks, and after the call."""
     started = asyncio.Event()
     ended = asyncio.Event()
-    told: list[tuple[str, bool, bool]] = []
+    observed: list[tuple[str, bool, bool]] = []
     kept: list[Context] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
-        def tell(when: str) -> None:
-            told.append((when, context.done(), context.cancelled()))
+        def record(when: str) -> None:
+            observed.append((when, context.done(), context.cancelled()))
 
         def on_done(_: Context) -> None:
-            tell("callback")
+            record("callback")
             ended.set()
 
         kept.append(context)
         context.add_done_callback(on_done)
-        tell("running")
+        record("running")
         started.set()
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            tell("unwound")
+            record("unwound")
             raise
         return b""
 
@@ -304,19 +301,19 @@ async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | No
     if timeout is None:
         call.cancel()
     await soon(ended.wait())
-    assert told == [("running", False, False), ("unwound", True, True), ("callback", True, True)]
+    assert observed == [("running", False, False), ("unwound", True, True), ("callback", True, True)]
     assert (kept[0].done(), kept[0].cancelled()) == (True, True)
 
 
-async def test_context_of_an_ended_call_is_done_not_cancelled(
+async def test_context_of_completed_call_is_done_but_not_cancelled(
     rig: Rig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """An answer, a refusal and an exception are not cancellations."""
+    """A response, an abort and an exception do not count as cancellation."""
     caplog.set_level(logging.CRITICAL)
-    told: asyncio.Queue[tuple[bool, bool]] = asyncio.Queue()
+    observed: asyncio.Queue[tuple[bool, bool]] = asyncio.Queue()
 
     async def handler(request: bytes, context: Context) -> bytes:
-        context.add_done_callback(lambda _: told.put_nowait((context.done(), context.cancelled())))
+        context.add_done_callback(lambda _: observed.put_nowait((context.done(), context.cancelled())))
         if request == b"abort":
             await context.abort(StatusCode.ABORTED, "enough")
         if request == b"raise":
@@ -326,4 +323,4 @@ async def test_context_of_an_ended_call_is_done_not_cancelled(
     method = await rig.unary_unary(handler)
     for request in (b"return", b"abort", b"raise"):
         await soon(method(request).code())
-        assert await soon(told.get()) == (True, False), request
+        assert await soon(observed.get()) == (True, False), request

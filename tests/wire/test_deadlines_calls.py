@@ -1,4 +1,4 @@
-"""Deadlines: known to the handler, kept for the caller whatever the handler does, and forgotten with their call."""
+"""Tests that deadlines reach the handler, expire on time on both sides, and affect only their own call."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.wire.pairs import (
     Context,
     Rig,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     stream_stream,
@@ -35,7 +35,7 @@ SHORT = 0.15
 
 
 async def ready(rig: Rig) -> None:
-    """Connects beforehand: that takes of a call's deadline, and behind it no handler begins."""
+    """Connect in advance, so that connecting cannot use up the deadline before the handler starts."""
     await soon(rig.channels[-1].channel_ready())
 
 
@@ -46,7 +46,7 @@ async def waiting(request: bytes, context: Context) -> bytes:
 
 async def expired(call: Any) -> None:
     """Assert that the call ends with DEADLINE_EXCEEDED."""
-    assert (await refusal(call)).code() is StatusCode.DEADLINE_EXCEEDED
+    assert (await rpc_error(call)).code() is StatusCode.DEADLINE_EXCEEDED
 
 
 async def remaining(request: bytes, context: Context) -> bytes:
@@ -54,7 +54,6 @@ async def remaining(request: bytes, context: Context) -> bytes:
 
 
 async def test_time_remaining_without_deadline_is_none(rig: Rig) -> None:
-    """No time-out, no `grpc-timeout`: the handler may wait for ever."""
     method = await rig.unary_unary(remaining)
     call = method(b"")
     assert await soon(call) == b"None"
@@ -63,7 +62,7 @@ async def test_time_remaining_without_deadline_is_none(rig: Rig) -> None:
 
 @pytest.mark.parametrize("timeout", [299.9, 3600, 1e5, 1e6, 1e7, 9e7])
 async def test_time_remaining_of_any_length_reaches_the_handler(rig: Rig, timeout: float) -> None:
-    """From minutes to years; a client may round up what it sends, by two percent at most."""
+    """The client may round the timeout up by at most 2%."""
     method = await rig.unary_unary(remaining)
     call = method(b"", timeout=timeout)
     assert timeout - guard_s() < float(await soon(call)) <= timeout * 1.02
@@ -73,21 +72,20 @@ async def test_time_remaining_of_any_length_reaches_the_handler(rig: Rig, timeou
 @pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("timeout", [0.05, 0.5, 5, 29.9])
 async def test_time_remaining_of_a_short_deadline_is_exact(rig: Rig, timeout: float) -> None:
-    """The handler has the time that the caller gave."""
     method = await rig.unary_unary(remaining)
     assert float(await soon(method(b"", timeout=timeout))) == pytest.approx(timeout, rel=0.02)
 
 
-async def test_time_out_too_long_for_the_wire_still_works(rig: Rig) -> None:
-    """`grpc-timeout` has eight digits: what is longer is sent as something shorter, and no call fails by it."""
+async def test_timeout_too_long_for_grpc_timeout_header_still_works(rig: Rig) -> None:
+    """`grpc-timeout` has at most eight digits, so the client may have to shorten the timeout."""
     method = await rig.unary_unary(remaining)
     for timeout in (1e8, 1e9):
         assert float(await soon(method(b"", timeout=timeout))) > 1e7
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
-    """Caller and handler both learn it: DEADLINE_EXCEEDED here, CancelledError there."""
+async def test_deadline_cancels_waiting_handler(rig: Rig) -> None:
+    """The client gets DEADLINE_EXCEEDED, and the handler gets CancelledError."""
     ended: asyncio.Queue[Any] = asyncio.Queue()
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -112,8 +110,8 @@ async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_handler_that_ignores_its_end_delays_no_caller(rig: Rig) -> None:
-    """The caller's clock decides; what the handler returns afterwards goes nowhere."""
+async def test_deadline_expires_although_handler_ignores_cancellation(rig: Rig) -> None:
+    """The client enforces the deadline itself, and the late response is dropped."""
     go = asyncio.Event()
     ended = asyncio.Event()
 
@@ -137,8 +135,7 @@ async def test_handler_that_ignores_its_end_delays_no_caller(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, -1e9, 1e-9])
-async def test_deadline_already_past_fails_at_once(rig: Rig, timeout: float) -> None:
-    """A call that begins too late ends before it is answered, for all four kinds."""
+async def test_expired_deadline_fails_immediately(rig: Rig, timeout: float) -> None:
 
     async def stream(request: Any, context: Context) -> AsyncIterator[bytes]:
         await asyncio.Event().wait()
@@ -156,7 +153,7 @@ async def test_deadline_already_past_fails_at_once(rig: Rig, timeout: float) -> 
 
 @pytest.mark.usefixtures("virtual_clock")
 async def test_deadline_within_a_response_stream_ends_it(rig: Rig) -> None:
-    """Messages that came before are delivered; then the stream ends as DEADLINE_EXCEEDED, on both sides."""
+    """Earlier messages are delivered, then the client gets DEADLINE_EXCEEDED and the handler is cancelled."""
     ended: asyncio.Queue[str] = asyncio.Queue()
 
     async def handler(request: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -188,9 +185,9 @@ async def test_deadline_within_a_response_stream_ends_it(rig: Rig) -> None:
 
 @pytest.mark.usefixtures("virtual_clock")
 async def test_deadline_within_a_request_stream_ends_it(rig: Rig) -> None:
-    """The handler's reading stops, the caller's writing fails, the answer is DEADLINE_EXCEEDED.
+    """Later writes fail, and the call ends with DEADLINE_EXCEEDED.
 
-    The handler is cancelled at once, so that it cannot take a stream which was cut off for one which is complete.
+    The handler is cancelled immediately, so it cannot mistake the truncated stream for a complete one.
     """
     ended: asyncio.Queue[str] = asyncio.Queue()
 
@@ -219,7 +216,7 @@ async def test_deadline_within_a_request_stream_ends_it(rig: Rig) -> None:
 @pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("style", ["generator", "write"])
 async def test_deadline_while_response_is_blocked_ends_the_handler(rig: Rig, style: str) -> None:
-    """A caller that reads nothing holds no handler longer than to the deadline."""
+    """The handler is blocked by flow control because the client does not read."""
     ended: asyncio.Queue[int] = asyncio.Queue()
 
     async def generator(request: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -246,13 +243,13 @@ async def test_deadline_while_response_is_blocked_ends_the_handler(rig: Rig, sty
 
 
 async def test_deadline_while_request_is_blocked_ends_the_write(rig: Rig) -> None:
-    """A handler that reads nothing holds no caller longer than to the deadline; grpcio calls it INTERNAL."""
+    """The write is blocked because the handler never reads. A grpcio client may report INTERNAL."""
 
-    async def deaf(requests: AsyncIterator[bytes], context: Context) -> bytes:
+    async def never_read(requests: AsyncIterator[bytes], context: Context) -> bytes:
         await asyncio.Event().wait()
         return b""
 
-    method = await rig.stream_unary(deaf)
+    method = await rig.stream_unary(never_read)
     await ready(rig)
     call = method(timeout=SHORT)
     written = 0
@@ -265,14 +262,13 @@ async def test_deadline_while_request_is_blocked_ends_the_write(rig: Rig) -> Non
     with pytest.raises((grpc.aio.AioRpcError, asyncio.InvalidStateError)):
         await soon(write())
     assert written < 900
-    error = await refusal(call)
+    error = await rpc_error(call)
     assert error.code() is StatusCode.DEADLINE_EXCEEDED or (
         rig.pair.client.name == GRPCIO and error.code() is StatusCode.INTERNAL
     )
 
 
-async def test_deadline_of_one_call_touches_no_other(rig: Rig) -> None:
-    """Expired calls leave nothing behind: those beside them and after them on the connection have their own time."""
+async def test_deadline_of_one_call_does_not_affect_others(rig: Rig) -> None:
     go = asyncio.Event()
 
     async def patient(request: bytes, context: Context) -> bytes:
@@ -284,16 +280,19 @@ async def test_deadline_of_one_call_touches_no_other(rig: Rig) -> None:
     beside = channel.unary_unary(path("P"))(b"")
     short = [channel.unary_unary(path("W"))(b"", timeout=SHORT) for _ in range(50)]
     for call in short:
-        assert (await refusal(call)).code() is StatusCode.DEADLINE_EXCEEDED
+        assert (await rpc_error(call)).code() is StatusCode.DEADLINE_EXCEEDED
     assert await soon(channel.unary_unary(path("R"))(b"")) == b"None"
     assert float(await soon(channel.unary_unary(path("R"))(b"", timeout=FOREVER_S))) > FOREVER_S - guard_s()
     go.set()
     assert await soon(beside) == b"None"
 
 
-async def test_reset_behind_the_deadline_is_the_deadline(virtual_clock: VirtualClock) -> None:
-    """All that some servers do when a deadline passes is to reset the stream, and a busy client may hear of it before it looks
-    at its own clock. (With grpcio's, which has threads, it depends on chance what the caller is told.)"""
+async def test_reset_after_deadline_is_reported_as_deadline_exceeded(virtual_clock: VirtualClock) -> None:
+    """Some servers only reset the stream at the deadline.
+
+    A busy client may receive that reset before its own timer fires. With grpcio's threads, the resulting code
+    depends on a race.
+    """
     async with raw.listen() as listener:
         channel = kvwire.insecure_channel(listener.address)
         try:
@@ -308,8 +307,11 @@ async def test_reset_behind_the_deadline_is_the_deadline(virtual_clock: VirtualC
             await channel.close()
 
 
-async def test_server_keeps_deadlines_of_a_caller_that_does_not() -> None:
-    """kvwire sets most timers only at a later look: those of calls that are due before it, behind it, and after it is over."""
+async def test_server_enforces_deadline_when_client_does_not() -> None:
+    """kvwire sets most timers lazily in a later sweep.
+
+    The calls here expire before that sweep, expire after it, or start after it has run.
+    """
     async with served(WIRES[1], service(Wait=unary_unary(waiting))) as address, raw.connect(address) as peer:
 
         async def call(stream: int, ms: int) -> None:
@@ -321,8 +323,7 @@ async def test_server_keeps_deadlines_of_a_caller_that_does_not() -> None:
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_answer_before_the_deadline_leaves_no_timer(rig: Rig) -> None:
-    """A call that is done stays done, also when its deadline passes."""
+async def test_completed_call_stays_ok_after_its_deadline(rig: Rig) -> None:
     method = await rig.unary_unary(remaining)
     await ready(rig)
     call = method(b"", timeout=SHORT)
@@ -332,17 +333,16 @@ async def test_answer_before_the_deadline_leaves_no_timer(rig: Rig) -> None:
     assert await soon(method(b"")) == b"None"
 
 
-async def test_code_at_the_deadline_is_one_for_all_who_ask(rig: Rig) -> None:
-    """The error, `code()`, and a done callback agree."""
-    told: list[Any] = []
+async def test_error_code_and_done_callback_agree_at_deadline(rig: Rig) -> None:
+    observed: list[Any] = []
     method = await rig.unary_unary(waiting)
     await ready(rig)
     call = method(b"", timeout=SHORT)
-    call.add_done_callback(lambda call: told.append((call.done(), call.cancelled())))
+    call.add_done_callback(lambda call: observed.append((call.done(), call.cancelled())))
     await expired(call)
     assert (await call.code(), await call.initial_metadata()) == (
         StatusCode.DEADLINE_EXCEEDED,
         grpc.aio.Metadata(),
     )
     await asyncio.sleep(0)
-    assert told == [(True, False)]
+    assert observed == [(True, False)]

@@ -1,4 +1,4 @@
-"""Flow control: who is not read waits, alone, and goes on when he is."""
+"""Tests that flow control blocks a writer whose peer does not read, without blocking other calls."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.wire.pairs import (
     Rig,
     collect,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     stream_stream,
@@ -24,23 +24,23 @@ from tests.wire.pairs import (
     unary_stream,
     unary_unary,
 )
-from tests.wire.tcp_proxy import tapped
+from tests.wire.tcp_proxy import proxied
 
 StatusCode = grpc.StatusCode
 MIB = 1024 * 1024
 CHUNK_SIZE = 100_000
 CHUNKS = 300
 BLOCKED_BELOW = 250
-"""A writer that has got so far was never blocked: 25 MB are more than any window."""
+"""A blocked writer must stop before this many chunks, because 25 MB exceeds any window."""
 
 
 def chunk(number: int) -> bytes:
-    """A large message that says which one it is."""
+    """Return a large message that encodes its sequence number."""
     return number.to_bytes(4, "big") * (CHUNK_SIZE // 4)
 
 
 async def stalled(count: Callable[[], int]) -> int:
-    """Waits until a count that has begun moves no more."""
+    """Wait until a counter has started and then stopped increasing. Return its value."""
     last = -1
     since = 0
     async with asyncio.timeout(guard_s()):
@@ -51,8 +51,8 @@ async def stalled(count: Callable[[], int]) -> int:
     return last
 
 
-class Stage:
-    """Handlers whose reading and writing the test holds up and watches."""
+class FlowHandlers:
+    """Handlers whose reads the test can pause and whose progress it can observe."""
 
     def __init__(self) -> None:
         self.written = self.read = 0
@@ -106,8 +106,8 @@ class Stage:
         return rig.connect(await rig.serve(self.service()))
 
 
-async def assert_fluent(channel: Any) -> None:
-    """Calls of every size are answered now."""
+async def assert_responsive(channel: Any) -> None:
+    """Assert that small and large calls on the channel complete."""
     echo = channel.unary_unary(path("Echo"))
     large = random.Random(1).randbytes(MIB)
     assert await soon(echo(b"small")) == b"small"
@@ -120,9 +120,9 @@ async def assert_fluent(channel: Any) -> None:
     assert await soon(collect(channel.stream_stream(path("Copy"))([large, b"1"]))) == [large, b"1"]
 
 
-async def test_large_messages_both_ways_at_once_all_arrive(rig: Rig) -> None:
-    """Four streams, each of which sends eight megabytes while it receives them; nobody waits for the other's reading."""
-    channel = await Stage().open(rig)
+async def test_large_messages_flow_in_both_directions_without_deadlock(rig: Rig) -> None:
+    """Four streams each send 8 MiB while they receive the echo."""
+    channel = await FlowHandlers().open(rig)
     large = [random.Random(number).randbytes(MIB) for number in range(8)]
 
     async def by_hand() -> list[Any]:
@@ -143,26 +143,26 @@ async def test_large_messages_both_ways_at_once_all_arrive(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("style", ["Generate", "Write"])
-async def test_server_blocks_while_its_caller_does_not_read(rig: Rig, style: str) -> None:
-    """The handler waits in its write, and goes on when the caller reads: everything arrives, in order."""
-    stage = Stage()
-    channel = await stage.open(rig)
+async def test_handler_blocks_while_client_does_not_read(rig: Rig, style: str) -> None:
+    """All messages arrive in order once the client reads again."""
+    handlers = FlowHandlers()
+    channel = await handlers.open(rig)
     call = channel.unary_stream(path(style))(b"")
-    assert await stalled(lambda: stage.written) < BLOCKED_BELOW
-    assert not stage.ended.is_set()
+    assert await stalled(lambda: handlers.written) < BLOCKED_BELOW
+    assert not handlers.ended.is_set()
     for number in range(CHUNKS):
         assert await soon(call.read()) == chunk(number)
     assert await soon(call.read()) is grpc.aio.EOF
-    await soon(stage.ended.wait())
+    await soon(handlers.ended.wait())
     assert await call.code() is StatusCode.OK
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["Take", "TakeByMethod"])
-async def test_caller_blocks_in_write_while_the_server_does_not_read(rig: Rig, style: str) -> None:
-    """The caller waits in its write, and goes on when the handler reads: everything arrives, in order."""
-    stage = Stage()
-    channel = await stage.open(rig)
+async def test_client_write_blocks_while_handler_does_not_read(rig: Rig, style: str) -> None:
+    """All messages arrive in order once the handler reads again."""
+    handlers = FlowHandlers()
+    channel = await handlers.open(rig)
     call = channel.stream_unary(path(style))()
     written = 0
 
@@ -175,17 +175,16 @@ async def test_caller_blocks_in_write_while_the_server_does_not_read(rig: Rig, s
 
     writing = asyncio.create_task(write())
     assert await stalled(lambda: written) < BLOCKED_BELOW
-    assert stage.read == 0
+    assert handlers.read == 0
     assert not call.done()
-    stage.may_read.set()
+    handlers.may_read.set()
     assert await soon(call) == b"%d" % CHUNKS
     await soon(writing)
 
 
-async def test_iterator_of_requests_waits_while_the_server_does_not_read(rig: Rig) -> None:
-    """The next message is asked for when the one before has left."""
-    stage = Stage()
-    channel = await stage.open(rig)
+async def test_request_iterator_pauses_while_handler_does_not_read(rig: Rig) -> None:
+    handlers = FlowHandlers()
+    channel = await handlers.open(rig)
     asked = 0
 
     async def chunks() -> AsyncIterator[bytes]:
@@ -197,69 +196,69 @@ async def test_iterator_of_requests_waits_while_the_server_does_not_read(rig: Ri
     call = channel.stream_unary(path("Take"))(chunks())
     assert await stalled(lambda: asked) < BLOCKED_BELOW
     assert not call.done()
-    stage.may_read.set()
+    handlers.may_read.set()
     assert await soon(call) == b"%d" % CHUNKS
 
 
 @pytest.mark.slow
-async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None:
-    """Ten streams of one connection stand still in either direction: all others are as quick as ever."""
-    stage = Stage()
-    channel = await stage.open(rig)
+async def test_unread_streams_do_not_block_other_calls(rig: Rig) -> None:
+    """Streams on the same connection are stalled in both directions."""
+    handlers = FlowHandlers()
+    channel = await handlers.open(rig)
     calls = [channel.unary_stream(path("Generate"))(b"") for _ in range(5)]
     calls += [channel.unary_stream(path("Write"))(b"") for _ in range(5)]
     senders = [
         channel.stream_unary(path("Take"))(chunk(number) for number in range(CHUNKS)) for _ in range(5)
     ]
-    await stalled(lambda: stage.written)
-    await assert_fluent(channel)
+    await stalled(lambda: handlers.written)
+    await assert_responsive(channel)
     assert not any(call.done() for call in calls + senders)
     for call in calls:
         assert await soon(call.read()) == chunk(0)
-    await assert_fluent(channel)
+    await assert_responsive(channel)
     for call in calls + senders:
         call.cancel()
-    await assert_fluent(channel)
+    await assert_responsive(channel)
 
 
 @pytest.mark.slow
-async def test_large_messages_that_nobody_reads_hold_up_no_other(rig: Rig) -> None:
-    """Eighty streams with a megabyte each for a caller who reads none; each is there when he does."""
+async def test_unread_large_messages_do_not_block_other_calls(rig: Rig) -> None:
+    """Each of 80 streams has an unread 1 MiB message, and all of them can still be read later."""
 
     async def generate(request: bytes, context: Context) -> AsyncIterator[bytes]:
         yield request * MIB
         yield request
 
-    stage = Stage()
-    channel = rig.connect(await rig.serve(service(Large=unary_stream(generate)), stage.service()))
+    handlers = FlowHandlers()
+    channel = rig.connect(await rig.serve(service(Large=unary_stream(generate)), handlers.service()))
     calls = [channel.unary_stream(path("Large"))(bytes([number])) for number in range(80)]
     await soon(asyncio.gather(*(call.initial_metadata() for call in calls)))
-    await assert_fluent(channel)
+    await assert_responsive(channel)
     for number in reversed(range(80)):
         assert await soon(collect(calls[number])) == [bytes([number]) * MIB, bytes([number])]
 
 
 @pytest.mark.slow
-async def test_client_that_reads_no_bytes_holds_up_no_other_client(rig: Rig) -> None:
-    """Its socket is full: its handlers wait, also those of unary calls; another connection is served. Then it catches up."""
-    stage = Stage()
-    served = await rig.serve(stage.service())
-    async with tapped(served) as tap:
-        slow = rig.connect(tap.target)
+async def test_client_with_full_socket_does_not_block_other_clients(rig: Rig) -> None:
+    """The stalled client catches up once its socket drains."""
+    handlers = FlowHandlers()
+    served = await rig.serve(handlers.service())
+    async with proxied(served) as proxy:
+        slow = rig.connect(proxy.target)
         quick = rig.connect(served)
-        await assert_fluent(slow)
-        tap.hold()
+        await assert_responsive(slow)
+        proxy.hold()
         stream = slow.unary_stream(path("Generate"))(b"")
         large = random.Random(2).randbytes(MIB)
         answers = [asyncio.ensure_future(slow.unary_unary(path("Echo"))(large)) for _ in range(3)]
         late = slow.unary_unary(path("Echo"))(large, timeout=0.2)
-        assert await stalled(lambda: stage.written) < BLOCKED_BELOW
-        await assert_fluent(quick)
-        assert (await refusal(late)).code() is StatusCode.DEADLINE_EXCEEDED
-        tap.release()
+        assert await stalled(lambda: handlers.written) < BLOCKED_BELOW
+        await assert_responsive(quick)
+        assert (await rpc_error(late)).code() is StatusCode.DEADLINE_EXCEEDED
+        proxy.release()
         assert await soon(asyncio.gather(*answers)) == [large] * 3
         for number in range(CHUNKS):
             assert await soon(stream.read()) == chunk(number)
         assert await soon(stream.read()) is grpc.aio.EOF
-        await assert_fluent(slow)
+        await assert_responsive(slow)
         await slow.close()

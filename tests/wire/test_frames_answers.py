@@ -1,4 +1,4 @@
-"""What clients make of a server's answers: statuses of HTTP and of gRPC, resets, broken frames; each ends in one code."""
+"""Tests of the status code that a client derives from HTTP statuses, trailers, resets and invalid frames."""
 
 from __future__ import annotations
 
@@ -25,42 +25,45 @@ from tests.wire.frames import (
 from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
 BROKEN = frozenset({"UNKNOWN", "INTERNAL", "UNAVAILABLE"})
-"""A connection on which the server broke the protocol: grpcio says UNKNOWN for most."""
+"""The codes allowed after a protocol violation by the server. grpcio reports UNKNOWN for most."""
 
 
 class Answer(NamedTuple):
-    """Frames of a server by the call's stream, and the code they end in; `others` where grpcio departs from the standards."""
+    """A function that builds a server's frames for a stream id, and the status code that must result.
+
+    `others` holds the codes allowed for kvwire where grpcio deviates from the specifications.
+    """
 
     sent: Callable[[int], bytes]
     grpcio: str
     others: str | Collection[str] | None = None
 
     def expected(self, wire: Wire) -> frozenset[str]:
-        """The codes that are right for an implementation."""
+        """Return the codes that are correct for `wire`."""
         if wire.name == "grpcio" or self.others is None:
             return frozenset({self.grpcio})
         return frozenset({self.others}) if isinstance(self.others, str) else frozenset(self.others)
 
 
 def only_status(status: int, *more: tuple[str, str]) -> Callable[[int], bytes]:
-    """An answer of an HTTP status, such as a proxy gives."""
+    """Return a builder of a response with only an HTTP status, as a proxy might send."""
     return lambda stream: headers(stream, h2.block([(":status", str(status)), *more]), end=True)
 
 
 def page(status: int) -> Callable[[int], bytes]:
-    """An answer of an HTTP status with a body that is not a message."""
+    """Return a builder of a response with an HTTP status and an HTML body."""
     return lambda stream: (
         headers(stream, h2.block([(":status", str(status))])) + data(stream, b"<html>", end=True)
     )
 
 
 def status(value: str) -> Callable[[int], bytes]:
-    """A message, and trailers with a grpc-status."""
+    """Return a builder of a response with one message and the given grpc-status."""
     return lambda stream: response(stream) + data(stream, message(b"a")) + trailers(stream, value)
 
 
 def answer(*fields: tuple[str, str], body: bytes = message(b"a")) -> Callable[[int], bytes]:
-    """A response that is well but for its header fields or its body."""
+    """Return a builder of a successful response with extra header fields or a custom body."""
     return lambda stream: response(stream, fields) + data(stream, body) + trailers(stream)
 
 
@@ -88,11 +91,11 @@ HTTP |= {
         lambda stream: response(stream, status="503") + data(stream, message(b"a")) + trailers(stream),
         "UNAVAILABLE",
     ),
-    "no number": Answer(
+    "not a number": Answer(
         lambda stream: headers(stream, h2.block([(":status", "abc")]), end=True), "INTERNAL", BROKEN
     ),
     "200 and nothing else": Answer(only_status(200, ("content-type", "text/html")), "UNKNOWN"),
-    # RFC 9113, 8.1: interim responses are skipped. grpcio takes them for the final one.
+    # RFC 9113 §8.1: interim responses are skipped. grpcio treats them as final.
     "interim responses first": Answer(
         lambda stream: headers(stream, h2.block([(":status", "103"), ("link", "x")])) + answer()(stream),
         "UNKNOWN",
@@ -148,7 +151,7 @@ STATUS = {
     "trailers that do not end": Answer(
         lambda stream: response(stream) + headers(stream, h2.block([("grpc-status", "0")])), "UNKNOWN", BROKEN
     ),
-    # The specification calls these violations UNIMPLEMENTED (client side); grpcio's callers get None.
+    # The gRPC specification requires UNIMPLEMENTED for these violations. grpcio returns None.
     "success without a message": Answer(
         lambda stream: response(stream) + trailers(stream), "OK", {"INTERNAL", "UNIMPLEMENTED"}
     ),
@@ -198,7 +201,7 @@ FIELDS = {
         ),
         "RESOURCE_EXHAUSTED",
     ),
-    # Between the soft limit, 8 KB, and the hard one, 16 KB, grpcio refuses more often the nearer to the hard one.
+    # Between its soft limit (8 KB) and hard limit (16 KB), grpcio rejects headers at random.
     "header fields of 4 KB": Answer(answer(("x", "a" * 4_000)), "OK"),
     "trailers of 22 KB": Answer(
         lambda stream: (
@@ -217,7 +220,7 @@ FIELDS = {
     ),
     "flag without an encoding": Answer(answer(body=message(b"a", flag=1)), "INTERNAL"),
     "encoding unknown": Answer(answer(("grpc-encoding", "snappy"), body=message(b"a", flag=1)), "INTERNAL"),
-    "gzip that is none": Answer(answer(("grpc-encoding", "gzip"), body=message(b"a", flag=1)), "INTERNAL"),
+    "invalid gzip": Answer(answer(("grpc-encoding", "gzip"), body=message(b"a", flag=1)), "INTERNAL"),
     "message longer than the limit": Answer(
         lambda stream: response(stream) + data(stream, message(b"a", length=5 << 20)), "RESOURCE_EXHAUSTED"
     ),
@@ -235,18 +238,18 @@ FIELDS = {
 }
 
 LENGTHS = {
-    # RFC 9113, 8.1.1: a response whose DATA frames are not as long together as its content-length says is malformed.
+    # RFC 9113 §8.1.1: a response is malformed if content-length differs from the total DATA length.
     "right": Answer(answer(("content-length", "6")), "OK"),
     "too small": Answer(answer(("content-length", "5")), "OK", "INTERNAL"),
     "too large": Answer(answer(("content-length", "7")), "OK", "INTERNAL"),
-    "no number": Answer(answer(("content-length", "six")), "OK", "INTERNAL"),
+    "not a number": Answer(answer(("content-length", "six")), "OK", "INTERNAL"),
     "failure without content": Answer(
         lambda stream: trailers_only(stream, 5, extra=[("content-length", "0")]), "NOT_FOUND"
     ),
-    "failure without the content it speaks of": Answer(
+    "failure without the announced content": Answer(
         lambda stream: trailers_only(stream, 5, extra=[("content-length", "1")]), "NOT_FOUND", "INTERNAL"
     ),
-    "a proxy's page that is cut": Answer(only_status(503, ("content-length", "900")), "UNAVAILABLE"),
+    "truncated proxy page": Answer(only_status(503, ("content-length", "900")), "UNAVAILABLE"),
 }
 
 VIOLATIONS = {
@@ -255,8 +258,8 @@ VIOLATIONS = {
     ),
     "increment of 0 on the connection": Answer(lambda stream: window_update(0, 0), "UNKNOWN", BROKEN),
     "increment of 0 on the stream": Answer(lambda stream: window_update(stream, 0), "UNKNOWN", BROKEN),
-    "SETTINGS of three octets": Answer(lambda stream: frame(h2.SETTINGS, 0, 0, b"abc"), "UNKNOWN", BROKEN),
-    "PING of three octets": Answer(lambda stream: frame(h2.PING, 0, 0, b"abc"), "UNKNOWN", BROKEN),
+    "SETTINGS of three bytes": Answer(lambda stream: frame(h2.SETTINGS, 0, 0, b"abc"), "UNKNOWN", BROKEN),
+    "PING of three bytes": Answer(lambda stream: frame(h2.PING, 0, 0, b"abc"), "UNKNOWN", BROKEN),
     "frame longer than any limit": Answer(
         lambda stream: b"\xff\xff\xff\0\0\0\0\0" + bytes([stream]), "UNKNOWN", BROKEN
     ),
@@ -274,7 +277,7 @@ IGNORED_BY_GRPCIO = {
 
 
 async def outcome(wire: Wire, sent: Callable[[int], bytes]) -> str:
-    """The code that a unary call ends in when it is answered so."""
+    """Return the status code of a unary call to which the server responds with `sent`."""
     async with raw.listen() as listener:
         channel = wire.insecure_channel(listener.address)
         try:
@@ -290,8 +293,8 @@ async def outcome(wire: Wire, sent: Callable[[int], bytes]) -> str:
             await channel.close()
 
 
-async def departures(wire: Wire, answers: Mapping[str, Answer]) -> dict[str, str]:
-    """Where the code is not the expected one."""
+async def mismatches(wire: Wire, answers: Mapping[str, Answer]) -> dict[str, str]:
+    """Run all cases and return the unexpected status codes by case name."""
     found = {}
     for name, case in answers.items():
         code = await outcome(wire, case.sent)
@@ -300,18 +303,18 @@ async def departures(wire: Wire, answers: Mapping[str, Answer]) -> dict[str, str
     return found
 
 
-async def test_answer_of_an_http_status_has_its_code(client_wire: Wire) -> None:
-    """What a proxy says: the table of gRPC's specification; a grpc-status in the same block wins."""
-    assert await departures(client_wire, HTTP) == {}
+async def test_http_status_maps_to_grpc_code(client_wire: Wire) -> None:
+    """The mapping follows the gRPC specification. A grpc-status in the same block takes precedence."""
+    assert await mismatches(client_wire, HTTP) == {}
 
 
-async def test_answer_of_a_reset_has_the_code_of_its_error(client_wire: Wire) -> None:
-    """RST_STREAM, with every error code; after the trailers it changes nothing."""
-    assert await departures(client_wire, RESET) == {}
+async def test_rst_stream_error_maps_to_grpc_code(client_wire: Wire) -> None:
+    """A reset after the trailers has no effect."""
+    assert await mismatches(client_wire, RESET) == {}
 
 
-async def test_refused_stream_before_any_answer_fails_the_call(client_wire: Wire) -> None:
-    """REFUSED_STREAM says that nothing was done: the caller may make the call again; the channel does not."""
+async def test_refused_stream_fails_call_without_automatic_retry(client_wire: Wire) -> None:
+    """REFUSED_STREAM means that the call was not processed, so the application may retry it."""
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -329,8 +332,8 @@ async def test_refused_stream_before_any_answer_fails_the_call(client_wire: Wire
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_second_message_of_a_unary_answer_is_refused(client_wire: Wire) -> None:
-    """The specification says UNIMPLEMENTED."""
+async def test_second_message_in_unary_response_is_rejected(client_wire: Wire) -> None:
+    """The gRPC specification requires UNIMPLEMENTED."""
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -346,29 +349,27 @@ async def test_second_message_of_a_unary_answer_is_refused(client_wire: Wire) ->
             await channel.close()
 
 
-async def test_answer_of_any_grpc_status_ends_the_call(client_wire: Wire) -> None:
-    """Missing, malformed, unknown; and success without the one message that there must be."""
-    assert await departures(client_wire, STATUS) == {}
+async def test_missing_or_malformed_grpc_status_fails_the_call(client_wire: Wire) -> None:
+    """The cases include unknown codes, and OK without the required message."""
+    assert await mismatches(client_wire, STATUS) == {}
 
 
-async def test_answer_of_strange_fields_or_bodies_ends_the_call(client_wire: Wire) -> None:
-    """Header fields, encodings, sizes."""
-    assert await departures(client_wire, FIELDS) == {}
+async def test_unusual_response_headers_or_bodies_give_expected_code(client_wire: Wire) -> None:
+    assert await mismatches(client_wire, FIELDS) == {}
 
 
-async def test_answer_whose_content_length_is_wrong_fails_the_call(client_wire: Wire) -> None:
-    """Half an answer is none, although its trailers say OK."""
-    assert await departures(client_wire, LENGTHS) == {}
+async def test_response_with_wrong_content_length_fails_the_call(client_wire: Wire) -> None:
+    """A truncated response is an error even if its trailers report OK."""
+    assert await mismatches(client_wire, LENGTHS) == {}
 
 
-async def test_answer_that_breaks_the_protocol_ends_the_call(client_wire: Wire) -> None:
-    """The connection is given up, and with it the call."""
-    assert await departures(client_wire, VIOLATIONS) == {}
+async def test_protocol_violation_in_response_fails_the_call(client_wire: Wire) -> None:
+    assert await mismatches(client_wire, VIOLATIONS) == {}
 
 
 @pytest.mark.parametrize("name", IGNORED_BY_GRPCIO)
-async def test_frame_of_a_server_on_a_wrong_stream_is_an_error(client_wire: Wire, name: str) -> None:
-    """RFC 9113 wants a connection error; grpcio lets it pass. No call is ever answered by it."""
+async def test_server_frame_on_wrong_stream_is_a_connection_error(client_wire: Wire, name: str) -> None:
+    """RFC 9113 requires a connection error, but grpcio ignores the frame."""
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -390,8 +391,7 @@ async def test_frame_of_a_server_on_a_wrong_stream_is_an_error(client_wire: Wire
 
 
 @pytest.mark.parametrize("name", [name for name in VIOLATIONS if "the stream" not in name])
-async def test_client_after_a_broken_connection_makes_a_new_one(client_wire: Wire, name: str) -> None:
-    """The next call has nothing to do with it."""
+async def test_client_reconnects_after_protocol_violation(client_wire: Wire, name: str) -> None:
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(
             listener.address, options=[("grpc.initial_reconnect_backoff_ms", 100)]

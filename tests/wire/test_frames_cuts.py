@@ -1,4 +1,4 @@
-"""Where the network cuts a conversation means nothing: servers and clients that are fed byte by byte, or in random pieces."""
+"""Tests that servers and clients parse frames correctly however TCP fragments the byte stream."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.wire import raw
 from tests.wire.pairs import Context, Wire, path, service, soon, stream_stream, unary_unary
 from tests.wire.serving import served
 
-CUTS = [1, 2, 3, 5, 9, 13]
+CHUNK_SIZES = [1, 2, 3, 5, 9, 13]
 
 
 def conversation() -> bytes:
-    """Two calls at once, one in frames of every kind that a client may send."""
+    """Return the bytes of two interleaved calls that use many frame types."""
     fields = h2.request_fields(path("Echo"), [("x-first", "a" * 40), ("x-second-bin", "AAEC")])
     return b"".join(
         [
@@ -36,8 +36,8 @@ def conversation() -> bytes:
     )
 
 
-async def converse(peer: raw.Peer) -> None:
-    """What the conversation must bring, however it was cut."""
+async def assert_responses(peer: raw.Peer) -> None:
+    """Assert that the server responds correctly to `conversation()`."""
     first = await peer.answer(1)
     second = await peer.answer(3)
     assert (first.status, first.messages) == (0, [b"first"])
@@ -46,40 +46,36 @@ async def converse(peer: raw.Peer) -> None:
 
 
 async def chat(requests: object, context: Context) -> object:
-    """Echoes a stream."""
     async for message in requests:  # type: ignore[attr-defined]
         yield message
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Echoes a message."""
     return request
 
 
 METHODS = service(Echo=unary_unary(echo), Chat=stream_stream(chat))
 
 
-@pytest.mark.parametrize("size", CUTS)
-async def test_server_fed_in_pieces_of_one_size_answers_all(server_wire: Wire, size: int) -> None:
-    """Every place of every frame, its header included, is cut once for some size."""
+@pytest.mark.parametrize("size", CHUNK_SIZES)
+async def test_server_parses_input_in_fixed_size_chunks(server_wire: Wire, size: int) -> None:
+    """Across the chunk sizes, every frame is split at every offset, including in its header."""
     async with served(server_wire, METHODS) as address, raw.connect(address, preface=b"") as peer:
-        await peer.send_in_cuts(conversation(), size)
-        await converse(peer)
+        await peer.send_in_chunks(conversation(), size)
+        await assert_responses(peer)
 
 
-async def test_server_fed_in_random_pieces_answers_all(server_wire: Wire) -> None:
-    """Pieces of one octet to the whole."""
+async def test_server_parses_input_in_random_chunks(server_wire: Wire) -> None:
     whole = conversation()
     async with served(server_wire, METHODS) as address:
-        chance = random.Random(20)
+        rng = random.Random(20)
         for _ in range(20):
             async with raw.connect(address, preface=b"") as peer:
-                await peer.send_in_cuts(whole, lambda: chance.choice([1, 2, 3, 30, 300]))
-                await converse(peer)
+                await peer.send_in_chunks(whole, lambda: rng.choice([1, 2, 3, 30, 300]))
+                await assert_responses(peer)
 
 
-async def test_server_after_half_a_conversation_serves_others(server_wire: Wire) -> None:
-    """A client that vanishes at any octet costs nobody else anything."""
+async def test_server_survives_clients_that_disconnect_mid_frame(server_wire: Wire) -> None:
     whole = conversation()
     async with served(server_wire, METHODS) as address:
         for at in range(0, len(whole), 17):
@@ -90,7 +86,7 @@ async def test_server_after_half_a_conversation_serves_others(server_wire: Wire)
 
 
 def reply(stream: int) -> bytes:
-    """All that a server may say around the answer to one call."""
+    """Return the bytes of one response, interleaved with other frames that a server may send."""
     return b"".join(
         [
             h2.settings({h2.MAX_CONCURRENT_STREAMS: 100, 0xF0F0: 1}),
@@ -115,9 +111,9 @@ def reply(stream: int) -> bytes:
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, None])
-async def test_client_fed_in_pieces_of_any_size_reads_all(client_wire: Wire, size: int | None) -> None:
-    """As with the server: sizes of one octet, two, seven, and random ones."""
-    chance = random.Random(size)
+async def test_client_parses_input_in_chunks_of_any_size(client_wire: Wire, size: int | None) -> None:
+    """A size of None means random chunk sizes."""
+    rng = random.Random(size)
     async with raw.listen(greets=False) as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -126,7 +122,7 @@ async def test_client_fed_in_pieces_of_any_size_reads_all(client_wire: Wire, siz
             peer = await listener.accept()
             await peer.send(h2.settings())
             stream = (await listener.request(peer)).stream
-            await peer.send_in_cuts(reply(stream), size or (lambda: chance.randint(1, 25)))
+            await peer.send_in_chunks(reply(stream), size or (lambda: rng.randint(1, 25)))
             assert await soon(answer) == b"answer"
             assert ("x-first", "b" * 30) in list(await call.initial_metadata())
             assert ("x-last", "c" * 20) in list(await call.trailing_metadata())

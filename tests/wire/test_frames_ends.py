@@ -1,4 +1,4 @@
-"""The ends of streams from peers that cannot say them without a window: Node's HTTP/2, and with it @grpc/grpc-js."""
+"""Tests with peers that need an open window to end a stream, such as Node.js and @grpc/grpc-js."""
 
 from __future__ import annotations
 
@@ -17,24 +17,26 @@ from tests.wire.windows import send_as_node
 
 
 async def size_of(request: bytes, context: Context) -> bytes:
-    """The octets of a request."""
+    """Return the size of the request."""
     return b"%d" % len(request)
 
 
 async def sizes_of(requests: AsyncIterator[bytes], context: Context) -> bytes:
-    """The octets of all requests."""
+    """Return the total size of all requests."""
     return b"%d" % sum([len(request) async for request in requests])
 
 
 METHODS = service(Size=unary_unary(size_of), Sizes=stream_unary(sizes_of))
 FILLING = [262_138, 262_139, 262_140, 1_000_000]
-"""Sizes of messages around the window that kvwire announces, which one of them fills to the last octet."""
+"""Message sizes around kvwire's stream window. One of them fills the window exactly."""
 
 
 @pytest.mark.parametrize("size", FILLING)
-async def test_client_with_a_whole_answer_leaves_room_for_its_end(size: int) -> None:
-    """Also where the answer has filled the window: some servers cannot say that it was all without one. So with streams. (What
-    grpcio's client announces depends on how quick it finds the connection.)"""
+async def test_client_reopens_window_after_complete_response(size: int) -> None:
+    """Some servers cannot send trailers while the response fills the window.
+
+    grpcio is not tested, because its window depends on the measured speed of the connection.
+    """
     async with raw.listen() as listener:
         channel = kvwire.insecure_channel(listener.address)
         try:
@@ -62,10 +64,10 @@ async def test_client_with_a_whole_answer_leaves_room_for_its_end(size: int) -> 
 
 @pytest.mark.parametrize("size", FILLING)
 @pytest.mark.parametrize("method", ["Size", "Sizes"])
-async def test_server_with_a_whole_request_leaves_room_for_its_end(
+async def test_server_reopens_window_after_complete_request(
     server_wire: Wire, method: str, size: int
 ) -> None:
-    """The same the other way round, for one request and for a stream of them."""
+    """Some clients cannot half-close while the request fills the window."""
     async with served(server_wire, METHODS) as address, raw.connect(address) as peer:
         await peer.send(request(1, path(method)))
         await send_as_node(peer, 1, bytes(size))

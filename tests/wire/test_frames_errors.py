@@ -1,6 +1,6 @@
-"""What servers make of frames that RFC 9113 forbids: an error with a code, never a hang, and others are served on.
+"""Tests that a server answers frames forbidden by RFC 9113 with an error and keeps serving other clients.
 
-grpcio closes such connections without a GOAWAY, and lets much pass.
+grpcio ignores many of these violations, and closes the connection without a GOAWAY for most others.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.wire.frames import (
     settings,
     window_update,
 )
-from tests.wire.observing import Case, departures
+from tests.wire.observing import Case, mismatches
 from tests.wire.pairs import Context, Wire, path, service, unary_unary
 from tests.wire.serving import served
 
@@ -31,7 +31,7 @@ CALL = request(1, ECHO) + data(1, message(b"hi"), end=True)
 OPEN = request(1, ECHO)
 WAITING = request(1, path("Wait")) + data(1, message(b"hi"), end=True)
 END = data(1, message(b"hi"), end=True)
-MOST = 0x7FFFFFFF
+WINDOW_MAX = 0x7FFFFFFF
 
 PROTOCOL = "GOAWAY 1"
 FLOW = "GOAWAY 3"
@@ -60,21 +60,21 @@ STREAMS = {
 }
 
 SIZES = {
-    "PING of three octets": Case(frame(h2.PING, 0, 0, b"123") + CALL, "CLOSED", SIZE),
+    "PING of three bytes": Case(frame(h2.PING, 0, 0, b"123") + CALL, "CLOSED", SIZE),
     "PING on a stream": Case(frame(h2.PING, 0, 1, b"12345678") + CALL, "OK", PROTOCOL),
-    "GOAWAY of three octets": Case(frame(h2.GOAWAY, 0, 0, b"123") + CALL, "CLOSED", SIZE),
+    "GOAWAY of three bytes": Case(frame(h2.GOAWAY, 0, 0, b"123") + CALL, "CLOSED", SIZE),
     "GOAWAY on a stream": Case(frame(h2.GOAWAY, 0, 1, bytes(8)) + CALL, "OK", PROTOCOL),
-    "RST_STREAM of two octets": Case(OPEN + frame(h2.RST_STREAM, 0, 1, b"12") + END, "CLOSED", SIZE),
-    "PRIORITY of three octets": Case(frame(h2.PRIORITY, 0, 1, b"123") + CALL, "OK", {SIZE, "RST 6"}),
-    "WINDOW_UPDATE of three octets": Case(frame(h2.WINDOW_UPDATE, 0, 0, b"abc") + CALL, "CLOSED", SIZE),
+    "RST_STREAM of two bytes": Case(OPEN + frame(h2.RST_STREAM, 0, 1, b"12") + END, "CLOSED", SIZE),
+    "PRIORITY of three bytes": Case(frame(h2.PRIORITY, 0, 1, b"123") + CALL, "OK", {SIZE, "RST 6"}),
+    "WINDOW_UPDATE of three bytes": Case(frame(h2.WINDOW_UPDATE, 0, 0, b"abc") + CALL, "CLOSED", SIZE),
     "frame longer than announced": Case(frame(0x77, 0, 0, bytes(1 << 15)) + CALL, "CLOSED", SIZE),
-    "head of a frame of sixteen million octets": Case(OPEN + b"\xff\xff\xff\0\0\0\0\0\1", "CLOSED", SIZE),
+    "header of a 16 MiB frame": Case(OPEN + b"\xff\xff\xff\0\0\0\0\0\1", "CLOSED", SIZE),
 }
 
 SETTINGS = {
-    "five octets": Case(frame(h2.SETTINGS, 0, 0, b"abcde") + CALL, "CLOSED", SIZE),
+    "five bytes": Case(frame(h2.SETTINGS, 0, 0, b"abcde") + CALL, "CLOSED", SIZE),
     "acknowledgement with a payload": Case(frame(h2.SETTINGS, h2.ACK, 0, b"abcdef") + CALL, "CLOSED", SIZE),
-    "acknowledgement of nothing": Case(h2.settings_ack() * 3 + CALL, "CLOSED", {"OK", PROTOCOL}),
+    "unsolicited acknowledgement": Case(h2.settings_ack() * 3 + CALL, "CLOSED", {"OK", PROTOCOL}),
     "on a stream": Case(frame(h2.SETTINGS, 0, 1) + CALL, "CLOSED", PROTOCOL),
     "window of more than 2^31-1": Case(
         settings({h2.INITIAL_WINDOW_SIZE: 1 << 31}) + CALL, {"CLOSED", FLOW}, FLOW
@@ -88,8 +88,8 @@ SETTINGS = {
 WINDOWS = {
     "increment of 0 on the connection": Case(window_update(0, 0) + CALL, "CLOSED", PROTOCOL),
     "increment of 0 on a stream": Case(OPEN + window_update(1, 0) + END, "CLOSED", {"RST 1", PROTOCOL}),
-    "overflow of the connection": Case(window_update(0, MOST) * 2 + CALL, "OK", FLOW),
-    "overflow of a stream": Case(OPEN + window_update(1, MOST) * 2 + END, "OK", {"RST 3", FLOW}),
+    "overflow of the connection": Case(window_update(0, WINDOW_MAX) * 2 + CALL, "OK", FLOW),
+    "overflow of a stream": Case(OPEN + window_update(1, WINDOW_MAX) * 2 + END, "OK", {"RST 3", FLOW}),
 }
 
 PADDING = {
@@ -107,7 +107,9 @@ PADDING = {
 }
 
 CONTINUATIONS = {
-    "CONTINUATION of nothing": Case(frame(h2.CONTINUATION, h2.END_HEADERS, 1, BLOCK), "CLOSED", PROTOCOL),
+    "CONTINUATION without HEADERS": Case(
+        frame(h2.CONTINUATION, h2.END_HEADERS, 1, BLOCK), "CLOSED", PROTOCOL
+    ),
     "DATA within a header block": Case(headers(1, BLOCK, flags=0) + data(1, b"x"), "CLOSED", PROTOCOL),
     "PING within a header block": Case(headers(1, BLOCK, flags=0) + h2.ping(), "CLOSED", PROTOCOL),
     "unknown frame within a header block": Case(
@@ -118,12 +120,12 @@ CONTINUATIONS = {
     ),
 }
 
-REMEMBERED = b"".join(literal(name, value, remember=True) for name, value in request_fields(ECHO))
+INDEXED_FIELDS = b"".join(literal(name, value, remember=True) for name, value in request_fields(ECHO))
 
 COMPRESSED = {
     "Huffman codes": Case(headers(1, h2.block(request_fields(ECHO), huffman=True)) + END, "OK"),
     "fields by their index in the dynamic table": Case(
-        headers(1, REMEMBERED)
+        headers(1, INDEXED_FIELDS)
         + END
         + headers(3, b"".join(map(h2.indexed, range(67, 61, -1))))
         + data(3, message(), end=True),
@@ -138,7 +140,7 @@ COMPRESSED = {
         headers(1, h2.table_size(1 << 20) + BLOCK) + END, "CLOSED", COMPRESSION
     ),
     "table's size after a field": Case(headers(1, BLOCK + h2.table_size(0)) + END, "OK", COMPRESSION),
-    "index of nothing": Case(headers(1, b"\xff\xff\x7f"), "CLOSED", COMPRESSION),
+    "index out of range": Case(headers(1, b"\xff\xff\x7f"), "CLOSED", COMPRESSION),
     "index of zero": Case(headers(1, b"\x80"), "CLOSED", COMPRESSION),
     "index without an end": Case(headers(1, b"\xff" * 11 + b"\x7f"), "CLOSED", COMPRESSION),
     "block that stops within a field": Case(headers(1, BLOCK[:-3]), "CLOSED", COMPRESSION),
@@ -157,12 +159,11 @@ PREFACES = {
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Echoes a message."""
     return request
 
 
 async def wait(request: bytes, context: Context) -> bytes:
-    """Answers when the test is over."""
+    """Block until the call is cancelled."""
     await asyncio.Event().wait()
     return b""
 
@@ -170,57 +171,56 @@ async def wait(request: bytes, context: Context) -> bytes:
 METHODS = service(Echo=unary_unary(echo), Wait=unary_unary(wait))
 
 
-async def judged(wire: Wire, cases: dict[str, Case]) -> dict[str, str]:
-    """Departures from a table; the server serves a well-behaved client before and after."""
+async def run_cases(wire: Wire, cases: dict[str, Case]) -> dict[str, str]:
+    """Return the unexpected outcomes of `cases`. Assert that another client is served before and after."""
     async with served(wire, METHODS) as address, raw.connect(address) as bystander:
         assert (await bystander.call(1, ECHO, b"before")).messages == [b"before"]
-        found = await departures(wire, address, cases)
+        found = await mismatches(wire, address, cases)
         assert (await bystander.call(3, ECHO, b"after")).messages == [b"after"]
     return found
 
 
 async def test_frame_on_a_wrong_stream_is_a_connection_error(server_wire: Wire) -> None:
-    """RFC 9113, 5.1: what may arrive in which state."""
-    assert await judged(server_wire, STREAMS) == {}
+    """RFC 9113 §5.1 defines which frames may arrive in each stream state."""
+    assert await run_cases(server_wire, STREAMS) == {}
 
 
 async def test_frame_of_a_wrong_size_is_a_connection_error(server_wire: Wire) -> None:
-    """RFC 9113, 4.2 and 6: sizes that are fixed, and the largest that was announced."""
-    assert await judged(server_wire, SIZES) == {}
+    """RFC 9113 §4.2 and §6 define the fixed frame sizes and the announced maximum."""
+    assert await run_cases(server_wire, SIZES) == {}
 
 
 async def test_settings_out_of_bounds_are_a_connection_error(server_wire: Wire) -> None:
-    """RFC 9113, 6.5.2."""
-    assert await judged(server_wire, SETTINGS) == {}
+    """RFC 9113 §6.5.2 defines the valid values."""
+    assert await run_cases(server_wire, SETTINGS) == {}
 
 
-async def test_window_update_of_zero_or_too_much_is_an_error(server_wire: Wire) -> None:
-    """RFC 9113, 6.9.1: the stream's error on a stream, the connection's on the connection."""
-    assert await judged(server_wire, WINDOWS) == {}
+async def test_zero_or_overflowing_window_update_is_an_error(server_wire: Wire) -> None:
+    """RFC 9113 §6.9.1 makes it a stream error on a stream and a connection error on stream 0."""
+    assert await run_cases(server_wire, WINDOWS) == {}
 
 
-async def test_padding_of_any_length_is_taken_off_or_refused(server_wire: Wire) -> None:
-    """RFC 9113, 6.1 and 6.2; grpcio knows no padding."""
-    assert await judged(server_wire, PADDING) == {}
+async def test_valid_padding_is_stripped_and_invalid_padding_is_rejected(server_wire: Wire) -> None:
+    """RFC 9113 §6.1 and §6.2 define padding, which grpcio does not support."""
+    assert await run_cases(server_wire, PADDING) == {}
 
 
 async def test_header_block_interrupted_by_a_frame_is_an_error(server_wire: Wire) -> None:
-    """RFC 9113, 4.3 and 6.10."""
-    assert await judged(server_wire, CONTINUATIONS) == {}
+    """RFC 9113 §4.3 and §6.10 require the frames of a header block to be contiguous."""
+    assert await run_cases(server_wire, CONTINUATIONS) == {}
 
 
-async def test_header_block_compressed_in_any_way_is_read_or_refused(server_wire: Wire) -> None:
-    """RFC 7541: all of it is read, also before the client has seen SETTINGS; damage ends the connection."""
-    assert await judged(server_wire, COMPRESSED) == {}
+async def test_valid_hpack_is_decoded_and_invalid_hpack_closes_the_connection(server_wire: Wire) -> None:
+    """All of RFC 7541 must work, even before the client has received the server's SETTINGS."""
+    assert await run_cases(server_wire, COMPRESSED) == {}
 
 
-async def test_preface_that_is_not_http2_is_hung_up_on(server_wire: Wire) -> None:
-    """Whoever speaks something else is told so by the end of the connection, at once."""
-    assert await judged(server_wire, PREFACES) == {}
+async def test_invalid_preface_closes_the_connection(server_wire: Wire) -> None:
+    assert await run_cases(server_wire, PREFACES) == {}
 
 
-async def test_http1_request_is_hung_up_on_at_once(server_wire: Wire) -> None:
-    """A browser, a health checker of the old kind: none waits for a time-out."""
+async def test_http1_request_closes_the_connection(server_wire: Wire) -> None:
+    """A browser or an HTTP/1 health check must not have to wait for a timeout."""
     async with served(server_wire, METHODS) as address:
         reader, writer = await asyncio.open_connection(*address.split(":"))
         try:

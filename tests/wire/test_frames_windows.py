@@ -1,4 +1,4 @@
-"""Flow control in both directions: windows that run out, that shrink below zero, that are exceeded."""
+"""Frame-level tests of flow-control windows that are exhausted, become negative or are exceeded."""
 
 from __future__ import annotations
 
@@ -30,56 +30,58 @@ WHOLE = message(bytes(range(256)) * (SIZE // 256))
 
 
 class Methods:
-    """Answers of any size; a method that never reads what it is sent."""
+    """Handlers that send responses of any size or never read their requests."""
 
     def __init__(self) -> None:
         self.never = asyncio.Event()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        return service(Big=unary_unary(self.big), Many=unary_stream(self.many), Deaf=stream_stream(self.deaf))
+        return service(
+            Big=unary_unary(self.big), Many=unary_stream(self.many), Deaf=stream_stream(self.never_read)
+        )
 
     async def big(self, request: bytes, context: Context) -> bytes:
-        """One message of as many octets as asked for."""
+        """Return one message of the requested size."""
         return (bytes(range(256)) * (int(request) // 256 + 1))[: int(request)]
 
     async def many(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
-        """As many messages of 1000 octets as asked for."""
+        """Send the requested number of 1,000-byte messages."""
         for number in range(int(request)):
             yield bytes([number % 256]) * 1000
 
-    async def deaf(self, requests: object, context: Context) -> AsyncIterator[bytes]:
-        """Answers once and reads nothing."""
+    async def never_read(self, requests: object, context: Context) -> AsyncIterator[bytes]:
+        """Send one response and never read a request."""
         yield b"here"
         await self.never.wait()
 
 
 def received(peer: raw.Peer, stream: int) -> int:
-    """Octets of DATA that came on a stream."""
+    """Return the number of DATA bytes received on a stream."""
     return sum(len(frame.payload) for frame in peer.seen if frame.type == h2.DATA and frame.stream == stream)
 
 
-async def receive(peer: raw.Peer, octets: int, *streams: int) -> None:
-    """Wait until so many octets of DATA have come on these streams, and see that no more come."""
-    await peer.until(lambda: sum(received(peer, stream) for stream in streams) >= octets or None)
+async def receive(peer: raw.Peer, size: int, *streams: int) -> None:
+    """Wait until `size` DATA bytes have arrived on `streams`, and assert that no more follow."""
+    await peer.until(lambda: sum(received(peer, stream) for stream in streams) >= size or None)
     await peer.settled()
     await asyncio.sleep(0.02)
     await peer.settled()
-    assert sum(received(peer, stream) for stream in streams) == octets
+    assert sum(received(peer, stream) for stream in streams) == size
 
 
-async def ask(peer: raw.Peer, stream: int, size: int = len(WHOLE) - 5) -> None:
-    """Ask for a message of a size, of which five octets more travel."""
+async def request_bytes(peer: raw.Peer, stream: int, size: int = len(WHOLE) - 5) -> None:
+    """Request a message of `size` bytes. Its prefix adds five bytes on the wire."""
     await peer.send(request(stream, path("Big")), data(stream, message(b"%d" % size), end=True))
 
 
-async def test_stream_window_used_up_stops_its_stream_only(server_wire: Wire) -> None:
-    """A server sends exactly as much as the stream's window allows; others go on; more comes as the window opens."""
+async def test_exhausted_stream_window_blocks_only_that_stream(server_wire: Wire) -> None:
+    """The server sends exactly what the window allows, and continues when the window opens."""
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
         peer.refills = False
         await peer.send(window_update(0, 10_000_000))
-        await ask(peer, 1)
+        await request_bytes(peer, 1)
         await receive(peer, WINDOW, 1)
-        await ask(peer, 3, 1000)
+        await request_bytes(peer, 3, 1000)
         assert (await peer.answer(3)).status == 0
         await peer.send(window_update(1, 1))
         await receive(peer, WINDOW + 1, 1)
@@ -88,13 +90,13 @@ async def test_stream_window_used_up_stops_its_stream_only(server_wire: Wire) ->
         assert (answer.status, answer.data) == (0, WHOLE)
 
 
-async def test_connection_window_used_up_stops_all_streams(server_wire: Wire) -> None:
-    """The connection's window is shared, and opens for all; header blocks are not counted."""
+async def test_exhausted_connection_window_blocks_all_streams(server_wire: Wire) -> None:
+    """Header blocks are not subject to flow control."""
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
         peer.refills = False
         await peer.send(settings({INITIAL_WINDOW_SIZE: 1_000_000}))
-        await ask(peer, 1, 60_000)
-        await ask(peer, 3, 60_000)
+        await request_bytes(peer, 1, 60_000)
+        await request_bytes(peer, 3, 60_000)
         await receive(peer, WINDOW, 1, 3)
         await peer.send(request(5, path("Nothing"), end=True))
         assert (await peer.answer(5)).status == 12
@@ -103,12 +105,12 @@ async def test_connection_window_used_up_stops_all_streams(server_wire: Wire) ->
             assert len((await peer.answer(stream)).data) == 60_005
 
 
-async def test_initial_window_announced_smaller_counts_for_open_streams(server_wire: Wire) -> None:
-    """RFC 9113, 6.9.2: a change moves every stream's window, also below zero; then as much more must be given."""
+async def test_smaller_initial_window_applies_to_open_streams(server_wire: Wire) -> None:
+    """RFC 9113 §6.9.2: the change adjusts every stream's window, which may become negative."""
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
         peer.refills = False
         await peer.send(window_update(0, 10_000_000))
-        await ask(peer, 1)
+        await request_bytes(peer, 1)
         await receive(peer, WINDOW, 1)
         await peer.send(settings({INITIAL_WINDOW_SIZE: 0}), window_update(1, WINDOW - 10))
         await receive(peer, WINDOW, 1)
@@ -118,13 +120,12 @@ async def test_initial_window_announced_smaller_counts_for_open_streams(server_w
         assert (await peer.answer(1)).data == WHOLE
 
 
-async def test_initial_window_of_zero_holds_messages_but_not_failures(server_wire: Wire) -> None:
-    """A client without a window gets header blocks, and its message later."""
+async def test_zero_initial_window_blocks_messages_but_not_errors(server_wire: Wire) -> None:
     async with (
         served(server_wire, Methods().handler()) as address,
         raw.connect(address, settings={INITIAL_WINDOW_SIZE: 0}) as peer,
     ):
-        await ask(peer, 1, 1000)
+        await request_bytes(peer, 1, 1000)
         await peer.send(request(3, path("Nothing"), end=True))
         assert (await peer.answer(3)).status == 12
         await receive(peer, 0, 1)
@@ -135,8 +136,7 @@ async def test_initial_window_of_zero_holds_messages_but_not_failures(server_wir
         assert received(peer, 1) == 1005
 
 
-async def test_window_opened_an_octet_at_a_time_carries_all(server_wire: Wire) -> None:
-    """However little is given, it is used and nothing is lost."""
+async def test_window_opened_byte_by_byte_delivers_all_data(server_wire: Wire) -> None:
     async with (
         served(server_wire, Methods().handler()) as address,
         raw.connect(address, settings={INITIAL_WINDOW_SIZE: 1}) as peer,
@@ -151,31 +151,30 @@ async def test_window_opened_an_octet_at_a_time_carries_all(server_wire: Wire) -
         assert whole == message(b"\0" * 1000) + message(b"\1" * 1000)
 
 
-async def test_frame_size_announced_is_the_most_that_is_sent(server_wire: Wire) -> None:
-    """16,384 octets unless the client allows more."""
+async def test_server_respects_max_frame_size(server_wire: Wire) -> None:
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
-        await ask(peer, 1)
+        await request_bytes(peer, 1)
         assert (await peer.answer(1)).data == WHOLE
         assert max(len(frame.payload) for frame in peer.seen if frame.type == h2.DATA) <= 16_384
 
 
-async def test_cancelled_stream_without_a_window_frees_its_message(server_wire: Wire) -> None:
-    """What waits for a window is dropped with its stream: the connection's window is left to the others."""
+async def test_cancelling_blocked_stream_drops_its_pending_data(server_wire: Wire) -> None:
+    """The dropped data does not consume the connection window."""
     async with (
         served(server_wire, Methods().handler()) as address,
         raw.connect(address, settings={INITIAL_WINDOW_SIZE: 10}) as peer,
     ):
         peer.refills = False
-        await ask(peer, 1)
+        await request_bytes(peer, 1)
         await peer.take(h2.DATA, 1)
         await peer.send(h2.rst(1), settings({INITIAL_WINDOW_SIZE: 100_000}))
-        await ask(peer, 3, 60_000)
+        await request_bytes(peer, 3, 60_000)
         assert len((await peer.answer(3)).data) == 60_005
         assert received(peer, 1) == 10
 
 
 async def flood(peer: raw.Peer, stream: int) -> int:
-    """Send messages on a stream until the window is full; the octets sent."""
+    """Send messages on a stream until the window is full. Return the number of bytes sent."""
     sent = 0
     while True:
         await peer.settled()
@@ -189,8 +188,8 @@ async def flood(peer: raw.Peer, stream: int) -> int:
         sent += step
 
 
-async def test_request_nobody_reads_is_held_back_by_its_window(server_wire: Wire) -> None:
-    """A handler that does not read costs a bounded number of octets; more than the window allows is an error."""
+async def test_unread_request_stream_is_bounded_by_its_window(server_wire: Wire) -> None:
+    """Sending more than the window allows is a flow-control error."""
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
         await peer.send(request(1, path("Deaf")))
         await peer.take(h2.DATA, 1)
@@ -210,7 +209,7 @@ async def test_request_nobody_reads_is_held_back_by_its_window(server_wire: Wire
 
 @pytest.mark.parametrize("window", [0, 1, 1000])
 async def test_client_sends_no_more_than_the_server_allows(client_wire: Wire, window: int) -> None:
-    """A server's window that runs out holds the request back; the rest comes when it opens."""
+    """The client sends the rest of the request when the window opens."""
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -237,13 +236,13 @@ async def test_client_sends_no_more_than_the_server_allows(client_wire: Wire, wi
 
 
 async def reply(peer: raw.Peer, stream: int) -> None:
-    """Answer a call with success."""
+    """Send a successful response."""
     await peer.send(h2.response(stream), data(stream, message(b"done")), h2.trailers(stream))
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_client_whose_server_never_opens_the_window_meets_its_deadline(client_wire: Wire) -> None:
-    """A request that cannot be sent hangs nobody: the deadline ends it, and the stream is reset."""
+async def test_call_blocked_by_closed_window_ends_at_its_deadline(client_wire: Wire) -> None:
+    """The client also resets the stream."""
     async with raw.listen({INITIAL_WINDOW_SIZE: 0}) as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -259,8 +258,7 @@ async def test_client_whose_server_never_opens_the_window_meets_its_deadline(cli
             await channel.close()
 
 
-async def test_client_that_reads_slowly_opens_its_window_slowly(client_wire: Wire) -> None:
-    """A caller that does not read its stream bounds what a server can send it."""
+async def test_client_reopens_window_only_as_application_reads(client_wire: Wire) -> None:
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:

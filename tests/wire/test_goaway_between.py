@@ -1,4 +1,4 @@
-"""Clients between two connections: the old one goes away while the new one is made."""
+"""Tests of a client that is opening a new connection while the old one drains after a GOAWAY."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 @pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("answers", [True, False])
 @pytest.mark.parametrize("ending", ["its call ends", "it is lost"])
-async def test_old_connection_that_ends_while_a_new_one_is_made_says_nothing_of_it(
+async def test_end_of_old_connection_does_not_affect_new_attempt(
     client_wire: Wire, ending: str, answers: bool
 ) -> None:
-    """The new one counts as made when its server greets; one that never does has failed in the time for that."""
+    """The attempt succeeds when the server's SETTINGS arrive, and otherwise fails at the connect timeout."""
     async with raw.listen(greets=False) as listener:
         options = [("grpc.min_reconnect_backoff_ms", 250), ("grpc.initial_reconnect_backoff_ms", 250)]
         channel = client_wire.insecure_channel(listener.address, options=options)
@@ -58,8 +58,8 @@ async def test_old_connection_that_ends_while_a_new_one_is_made_says_nothing_of_
             await channel.close()
 
 
-async def test_old_connection_that_is_slow_to_close_fails_no_other(client_wire: Wire) -> None:
-    """With TLS both sides say goodbye: one that waits for that may be lost while another is on its way."""
+async def test_slow_tls_shutdown_of_old_connection_does_not_fail_new_one(client_wire: Wire) -> None:
+    """The old connection is lost while it waits for close_notify and the new one is being established."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.set_alpn_protocols(["h2"])
     authority().ca.issue_cert("localhost").configure_cert(tls)
@@ -90,10 +90,12 @@ async def test_old_connection_that_is_slow_to_close_fails_no_other(client_wire: 
 
 
 @pytest.mark.slow
-async def test_server_replaced_on_its_port_under_load_fails_no_call(rig: Rig) -> None:
-    """A rolling restart: the next server listens before the last one stops; calls in flight finish, those that cross the
-    GOAWAY are made again at the other, and no caller hears of it. (grpcio's server cancels calls that it took late, and resets
-    connections that it had not taken yet.)"""
+async def test_rolling_restart_under_load_fails_no_call(rig: Rig) -> None:
+    """The new server listens on the same port before the old one stops.
+
+    Calls in flight complete, and calls that race with the GOAWAY are retried transparently. A grpcio server
+    cancels calls that it accepted late and resets connections that it has not yet accepted.
+    """
     is_abrupt = rig.pair.server.name == "grpcio"
     permitted = {OK, grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE} if is_abrupt else {OK}
 
@@ -108,27 +110,27 @@ async def test_server_replaced_on_its_port_under_load_fails_no_call(rig: Rig) ->
         await server.start()
         return server, port
 
-    async def call_on() -> None:
+    async def call_repeatedly() -> None:
         nonlocal answered
-        while not over.is_set():
+        while not stop_calling.is_set():
             call = method(b"x", timeout=FOREVER_S)
             assert await call.code() in permitted, await call.details()
             answered += 1
 
-    over = asyncio.Event()
+    stop_calling = asyncio.Event()
     answered = 0
     server, port = await serve(0)
     try:
         method = rig.connect(f"{HOST}:{port}").unary_unary(path("Echo"))
-        callers = [asyncio.ensure_future(call_on()) for _ in range(20)]
+        callers = [asyncio.ensure_future(call_repeatedly()) for _ in range(20)]
         for _ in range(5):
             answered = 0
-            await eventually(lambda: answered >= 60 or any(caller.done() for caller in callers))  # noqa: B023 (used at once)
+            await eventually(lambda: answered >= 60 or any(caller.done() for caller in callers))  # noqa: B023
             old, (server, same) = server, await serve(port)
             assert same == port
             await soon(old.stop(FOREVER_S))
-        over.set()
+        stop_calling.set()
         await soon(asyncio.gather(*callers))
     finally:
-        over.set()
+        stop_calling.set()
         await soon(server.stop(None))

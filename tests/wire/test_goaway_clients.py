@@ -1,4 +1,4 @@
-"""Clients whose server says GOAWAY, hangs up, or takes only so many calls: what is tried again, what fails, what waits."""
+"""Tests of how a client handles GOAWAY, closed connections and the server's stream limit."""
 
 from __future__ import annotations
 
@@ -20,33 +20,33 @@ UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 class Calls:
-    """A raw server and a client's channel to it."""
+    """A raw server and a channel to it."""
 
     def __init__(self, listener: raw.Listener, channel: grpc.aio.Channel) -> None:
         self.listener = listener
         self.channel = channel
 
     def begin(self, body: bytes = b"q", **options: Any) -> asyncio.Future[grpc.StatusCode]:
-        """A unary call's code, once it has one."""
+        """Start a unary call and return a future of its status code."""
         return asyncio.ensure_future(
             self.channel.unary_unary(path("Method"))(body, timeout=FOREVER_S, **options).code()
         )
 
     async def arrived(self, peer: raw.Peer) -> int:
-        """The stream of the next call that has arrived whole."""
+        """Wait for the next complete request and return its stream id."""
         stream = (await self.listener.request(peer)).stream
         await peer.take(lambda frame: frame.stream == stream and frame.ends_stream)
         return stream
 
 
 async def reply(peer: raw.Peer, stream: int) -> None:
-    """Answer a call."""
+    """Send a successful response."""
     await peer.send(response(stream), data(stream, message(b"answer")), trailers(stream))
 
 
 @contextlib.asynccontextmanager
 async def calling(wire: Wire, announced: dict[int, int] | None = None) -> AsyncIterator[Calls]:
-    """A raw server which announces these settings, and a channel."""
+    """Run a raw server that announces the given settings, and open a channel to it."""
     async with raw.listen(announced) as listener:
         channel = wire.insecure_channel(listener.address)
         try:
@@ -56,14 +56,13 @@ async def calling(wire: Wire, announced: dict[int, int] | None = None) -> AsyncI
 
 
 async def requests() -> AsyncIterator[bytes]:
-    """A request of two messages."""
     yield b"one"
     yield b"two"
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream", "stream_unary", "stream_stream"])
-async def test_goaway_below_a_call_has_it_made_again_elsewhere(client_wire: Wire, kind: str) -> None:
-    """A call that the server says it never saw is made again on a new connection, whole, and nobody notices."""
+async def test_call_above_goaway_last_stream_is_retried_transparently(client_wire: Wire, kind: str) -> None:
+    """The server has not processed the call, so the client resends all of it on a new connection."""
     async with calling(client_wire) as calls:
         call = getattr(calls.channel, kind)(path("Method"))(
             requests() if kind.startswith("stream") else b"one", timeout=FOREVER_S
@@ -87,8 +86,7 @@ async def test_goaway_below_a_call_has_it_made_again_elsewhere(client_wire: Wire
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream", "stream_unary", "stream_stream"])
-async def test_goaway_below_a_call_twice_fails_it(client_wire: Wire, kind: str) -> None:
-    """Made again once, not for ever: whoever meets two servers that go away is told."""
+async def test_transparent_retry_happens_only_once(client_wire: Wire, kind: str) -> None:
     async with calling(client_wire) as calls:
         call = getattr(calls.channel, kind)(path("Method"))(
             requests() if kind.startswith("stream") else b"one", timeout=FOREVER_S
@@ -104,8 +102,8 @@ async def test_goaway_below_a_call_twice_fails_it(client_wire: Wire, kind: str) 
 
 
 @pytest.mark.parametrize("error", [h2.NO_ERROR, h2.INTERNAL_ERROR, h2.ENHANCE_YOUR_CALM])
-async def test_goaway_above_a_call_lets_it_finish(client_wire: Wire, error: int) -> None:
-    """Calls that the server has seen finish on the old connection; new ones go to a new connection."""
+async def test_call_covered_by_goaway_completes_on_old_connection(client_wire: Wire, error: int) -> None:
+    """New calls use a new connection."""
     async with calling(client_wire) as calls:
         old_call = calls.begin()
         old = await calls.listener.accept()
@@ -122,8 +120,7 @@ async def test_goaway_above_a_call_lets_it_finish(client_wire: Wire, error: int)
         await old.end()
 
 
-async def test_goaway_between_two_calls_moves_the_later_one(client_wire: Wire) -> None:
-    """The last stream's number parts those that are seen from those that are not."""
+async def test_goaway_between_two_calls_retries_only_the_later_one(client_wire: Wire) -> None:
     async with calling(client_wire) as calls:
         codes = [calls.begin(), calls.begin()]
         old = await calls.listener.accept()
@@ -137,8 +134,8 @@ async def test_goaway_between_two_calls_moves_the_later_one(client_wire: Wire) -
         assert [await soon(code) for code in codes] == [OK, OK]
 
 
-async def test_goaway_in_two_steps_loses_no_call(client_wire: Wire) -> None:
-    """A graceful shutdown: first GOAWAY of the highest number, then of the true last one."""
+async def test_two_phase_goaway_loses_no_call(client_wire: Wire) -> None:
+    """In a graceful shutdown, the first GOAWAY has the maximum stream id and the second has the real one."""
     async with calling(client_wire) as calls:
         code = calls.begin()
         old = await calls.listener.accept()
@@ -152,8 +149,7 @@ async def test_goaway_in_two_steps_loses_no_call(client_wire: Wire) -> None:
         assert await soon(code) is OK
 
 
-async def test_goaway_on_an_idle_connection_costs_no_call(client_wire: Wire) -> None:
-    """The next call makes a connection."""
+async def test_next_call_reconnects_after_goaway_on_idle_connection(client_wire: Wire) -> None:
     async with calling(client_wire) as calls:
         code = calls.begin()
         old = await calls.listener.accept()
@@ -168,8 +164,8 @@ async def test_goaway_on_an_idle_connection_costs_no_call(client_wire: Wire) -> 
         assert await soon(code) is OK
 
 
-async def test_goaway_then_hang_up_fails_calls_that_were_seen(client_wire: Wire) -> None:
-    """What the server may have done is not done again."""
+async def test_close_after_goaway_fails_covered_calls_without_retry(client_wire: Wire) -> None:
+    """The server may have processed these calls, so a retry would be unsafe."""
     async with calling(client_wire) as calls:
         code = calls.begin()
         peer = await calls.listener.accept()
@@ -182,8 +178,8 @@ async def test_goaway_then_hang_up_fails_calls_that_were_seen(client_wire: Wire)
 
 
 @pytest.mark.parametrize("begun", ["nothing", "headers", "a message"])
-async def test_hang_up_with_calls_in_flight_fails_them_all(client_wire: Wire, begun: str) -> None:
-    """UNAVAILABLE at once, whatever had been answered; the next call makes a new connection."""
+async def test_closed_connection_fails_all_calls_in_flight(client_wire: Wire, begun: str) -> None:
+    """The calls fail with UNAVAILABLE even after a partial response, and the next call reconnects."""
     async with calling(client_wire) as calls:
         codes = [calls.begin() for _ in range(5)]
         peer = await calls.listener.accept()
@@ -203,8 +199,7 @@ async def test_hang_up_with_calls_in_flight_fails_them_all(client_wire: Wire, be
         assert await soon(code) is OK
 
 
-async def test_hang_up_on_an_idle_connection_costs_no_call(client_wire: Wire) -> None:
-    """A server that closes idle connections is nothing to tell callers of."""
+async def test_next_call_reconnects_after_idle_connection_closes(client_wire: Wire) -> None:
     async with calling(client_wire) as calls:
         for _ in range(3):
             code = calls.begin()
@@ -213,11 +208,11 @@ async def test_hang_up_on_an_idle_connection_costs_no_call(client_wire: Wire) ->
             assert await soon(code) is OK
             await peer.settled()
             peer.writer.write_eof()
-            await peer.end()  # only now has the client seen it
+            await peer.end()  # Only now has the client noticed the close.
 
 
-async def test_calls_above_the_servers_limit_wait_their_turn(client_wire: Wire) -> None:
-    """MAX_CONCURRENT_STREAMS of one: one at a time, on one connection; a higher limit is used at once."""
+async def test_client_queues_calls_above_servers_stream_limit(client_wire: Wire) -> None:
+    """The client keeps to one connection, and uses a raised limit immediately."""
     async with calling(client_wire, {h2.MAX_CONCURRENT_STREAMS: 1}) as calls:
         warm_up = calls.begin()
         peer = await calls.listener.accept()
@@ -238,8 +233,7 @@ async def test_calls_above_the_servers_limit_wait_their_turn(client_wire: Wire) 
         assert len(calls.listener.peers) == 1
 
 
-async def test_call_that_waits_for_its_turn_meets_its_deadline(client_wire: Wire) -> None:
-    """It may be given up, by its deadline or its caller, before it was sent; the server hears nothing of it."""
+async def test_queued_call_that_expires_or_is_cancelled_is_never_sent(client_wire: Wire) -> None:
     async with calling(client_wire, {h2.MAX_CONCURRENT_STREAMS: 1}) as calls:
         first = calls.begin()
         peer = await calls.listener.accept()
@@ -257,15 +251,17 @@ async def test_call_that_waits_for_its_turn_meets_its_deadline(client_wire: Wire
 
 
 @pytest.mark.usefixtures("virtual_clock")
-@pytest.mark.parametrize("way", ["cancel", "deadline"])
-async def test_call_given_up_resets_its_stream(client_wire: Wire, way: str) -> None:
-    """The server is told by RST_STREAM with CANCEL; what it still sends is ignored."""
+@pytest.mark.parametrize("cause", ["cancel", "deadline"])
+async def test_cancelled_or_expired_call_resets_its_stream(client_wire: Wire, cause: str) -> None:
+    """The client sends RST_STREAM with CANCEL and ignores later frames on the stream."""
     async with calling(client_wire) as calls:
-        call = calls.channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S if way == "cancel" else 0.3)
+        call = calls.channel.unary_unary(path("Method"))(
+            b"q", timeout=FOREVER_S if cause == "cancel" else 0.3
+        )
         code = asyncio.ensure_future(call.code())
         peer = await calls.listener.accept()
         stream = await calls.arrived(peer)
-        if way == "cancel":
+        if cause == "cancel":
             call.cancel()
         assert await soon(code) in (grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED)
         assert (await peer.take(h2.RST_STREAM, stream)).number == h2.CANCEL
@@ -276,8 +272,8 @@ async def test_call_given_up_resets_its_stream(client_wire: Wire, way: str) -> N
         assert await soon(again) is OK
 
 
-async def test_ping_of_a_server_is_answered_with_its_octets(client_wire: Wire) -> None:
-    """Also while a call is under way; an answer to no question is ignored."""
+async def test_client_acknowledges_ping_with_same_payload(client_wire: Wire) -> None:
+    """An unsolicited acknowledgement is ignored."""
     async with calling(client_wire) as calls:
         code = calls.begin()
         peer = await calls.listener.accept()

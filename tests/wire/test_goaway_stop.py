@@ -1,4 +1,4 @@
-"""Servers that stop: calls in flight, calls beyond the time of grace, callers who come too late, slow readers, restarts."""
+"""Tests of server shutdown: the grace period, late calls, slow readers and restarts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.wire.pairs import (
     Served,
     Wire,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     stream_unary,
@@ -32,11 +32,11 @@ SIZE = 300_000
 
 
 class Methods:
-    """Calls that last until they are let go."""
+    """Handlers that block until the test sets `resume`."""
 
     def __init__(self) -> None:
         self.begun = asyncio.Semaphore(0)
-        self.go_on = asyncio.Event()
+        self.resume = asyncio.Event()
         self.cancelled = 0
 
     def handler(self) -> grpc.GenericRpcHandler:
@@ -51,39 +51,36 @@ class Methods:
     async def pause(self) -> None:
         self.begun.release()
         try:
-            await self.go_on.wait()
+            await self.resume.wait()
         except asyncio.CancelledError:
             self.cancelled += 1
             raise
 
     async def echo(self, request: bytes, context: Context) -> bytes:
-        """Answers at once."""
         return request
 
     async def big(self, request: bytes, context: Context) -> bytes:
-        """Answers much at once."""
+        """Return a large response immediately."""
         self.begun.release()
         return bytes(SIZE)
 
     async def wait(self, request: bytes, context: Context) -> bytes:
-        """Answers when let go."""
         await self.pause()
         return b"done"
 
     async def watch(self, request: bytes, context: Context) -> AsyncIterator[bytes]:
-        """Answers once at once, and once when let go."""
+        """Send one message immediately and another after `resume` is set."""
         yield b"one"
         await self.pause()
         yield b"two"
 
     async def count(self, requests: AsyncIterator[bytes], context: Context) -> bytes:
-        """Answers when the request ends."""
         self.begun.release()
         return b"%d" % len([item async for item in requests])
 
 
 async def serve(wire: Wire, methods: Methods) -> Served:
-    """A started server that the test itself stops."""
+    """Start a server that the test must stop itself."""
     server = wire.server()
     server.add_generic_rpc_handlers([methods.handler()])
     port = server.add_insecure_port("127.0.0.1:0")
@@ -92,7 +89,7 @@ async def serve(wire: Wire, methods: Methods) -> Served:
 
 
 async def test_stop_with_grace_lets_calls_in_flight_finish(rig: Rig) -> None:
-    """Unary calls and streams get all of their answers, and stop() returns when they have, long before the time is over."""
+    """`stop()` returns as soon as they have finished, without waiting for the whole grace period."""
     methods = Methods()
     served = await rig.serve(methods.handler())
     channel = rig.connect(served)
@@ -104,14 +101,14 @@ async def test_stop_with_grace_lets_calls_in_flight_finish(rig: Rig) -> None:
         await soon(methods.begun.acquire())
     assert await soon(watch.read()) == b"one"
     stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
-    # A call may cross the GOAWAY; the connection is left at once all the same, and there is no other.
+    # A call may race with the GOAWAY and succeed. After that, the client has no usable connection.
     async with asyncio.timeout(guard_s()):
         while await channel.unary_unary(path("Echo"))(b"").code() is not UNAVAILABLE:
             await asyncio.sleep(0)
     await count.write(b"second")
     await count.done_writing()
     assert await soon(count) == b"2"
-    methods.go_on.set()
+    methods.resume.set()
     assert await soon(watch.read()) == b"two"
     assert await soon(watch.read()) is grpc.aio.EOF
     assert await soon(unary) is grpc.StatusCode.OK
@@ -119,8 +116,8 @@ async def test_stop_with_grace_lets_calls_in_flight_finish(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("grace", [None, 0, 0.2])
-async def test_stop_beyond_grace_cancels_calls_as_unavailable(rig: Rig, grace: float | None) -> None:
-    """Callers may try elsewhere; handlers are cancelled; stop() returns."""
+async def test_stop_fails_calls_with_unavailable_when_grace_expires(rig: Rig, grace: float | None) -> None:
+    """The handlers are cancelled, and the code lets clients retry on another server."""
     methods = Methods()
     served = await rig.serve(methods.handler())
     channel = rig.connect(served)
@@ -133,14 +130,13 @@ async def test_stop_beyond_grace_cancels_calls_as_unavailable(rig: Rig, grace: f
     assert await soon(watch.read()) == b"one"
     with takes(grace or 0):
         await soon(served.server.stop(grace))
-    assert (await refusal(unary)).code() is UNAVAILABLE
-    assert (await refusal(watch.read())).code() is UNAVAILABLE
-    assert (await refusal(count)).code() is UNAVAILABLE
+    assert (await rpc_error(unary)).code() is UNAVAILABLE
+    assert (await rpc_error(watch.read())).code() is UNAVAILABLE
+    assert (await rpc_error(count)).code() is UNAVAILABLE
     await eventually(lambda: methods.cancelled >= 2)
 
 
-async def test_stop_during_drain_refuses_new_connections(rig: Rig) -> None:
-    """Nobody listens any more from the moment that stop() was called."""
+async def test_draining_server_refuses_new_connections(rig: Rig) -> None:
     methods = Methods()
     served = await rig.serve(methods.handler())
     unary = asyncio.ensure_future(rig.connect(served).unary_unary(path("Wait"))(b"").code())
@@ -148,16 +144,16 @@ async def test_stop_during_drain_refuses_new_connections(rig: Rig) -> None:
     stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
     await asyncio.sleep(0)
     late = rig.connect(served, options=[("grpc.use_local_subchannel_pool", 1)])
-    assert (await refusal(late.unary_unary(path("Echo"))(b""))).code() is UNAVAILABLE
+    assert (await rpc_error(late.unary_unary(path("Echo"))(b""))).code() is UNAVAILABLE
     with pytest.raises(OSError):
         await asyncio.open_connection("127.0.0.1", served.port)
-    methods.go_on.set()
+    methods.resume.set()
     assert await soon(unary) is grpc.StatusCode.OK
     await soon(stopping)
 
 
-async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire) -> None:
-    """On each connection: GOAWAY without an error, its last stream not below a call that is served; then the end."""
+async def test_stop_sends_goaway_and_closes_connections_when_calls_finish(server_wire: Wire) -> None:
+    """The GOAWAY has NO_ERROR, and its last stream id covers every call that is being served."""
     methods = Methods()
     served = await serve(server_wire, methods)
     async with raw.connect(served.target) as busy, raw.connect(served.target) as idle:
@@ -170,12 +166,12 @@ async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire
         last = await idle.end()
         assert last is not None
         assert last.number == h2.NO_ERROR
-        methods.go_on.set()
+        methods.resume.set()
         assert (await busy.answer(1)).status == 0
         last = await busy.end()
         assert last is not None
         assert (last.number, last.last_stream) == (h2.NO_ERROR, 1)
-        # grpcio warns first, and names the last stream after a round trip.
+        # grpcio sends a first GOAWAY as a warning, and the real last stream id after a round trip.
         assert len([frame for frame in busy.seen if frame.type == h2.GOAWAY]) == (
             2 if server_wire.name == "grpcio" else 1
         )
@@ -183,8 +179,8 @@ async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_wire: Wire) -> None:
-    """A request sent before GOAWAY was read is served, refused, or above the last stream: never half done."""
+async def test_request_racing_with_goaway_is_not_processed(server_wire: Wire) -> None:
+    """The request is above the last stream id and gets no response, so the client can retry it."""
     methods = Methods()
     served = await serve(server_wire, methods)
     async with raw.connect(served.target) as peer:
@@ -194,7 +190,7 @@ async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_
         stopping = asyncio.ensure_future(served.server.stop(0.3))
         await peer.take(h2.GOAWAY)
         await peer.send(request(3, path("Echo")), data(3, message(b"late"), end=True))
-        methods.go_on.set()
+        methods.resume.set()
         assert (await peer.answer(1)).status == 0
         last = await peer.end()
         assert last is not None
@@ -205,8 +201,8 @@ async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_
         await soon(stopping)
 
 
-async def test_request_after_the_last_goaway_harms_no_other_call(server_wire: Wire) -> None:
-    """RFC 9113, 6.8: all frames of streams above the last one are ignored, header blocks, messages and resets."""
+async def test_request_after_final_goaway_does_not_affect_other_calls(server_wire: Wire) -> None:
+    """RFC 9113 §6.8: all frames of streams above the last stream id are ignored."""
     methods = Methods()
     served = await serve(server_wire, methods)
     async with raw.connect(served.target) as peer:
@@ -223,13 +219,13 @@ async def test_request_after_the_last_goaway_harms_no_other_call(server_wire: Wi
         )
         await peer.send(request(5, path("Echo")), data(5, message(b"late"), end=True))
         await peer.settled()
-        methods.go_on.set()
+        methods.resume.set()
         assert (await peer.answer(1)).status == 0
         await soon(stopping)
 
 
-async def test_stop_sends_a_slow_reader_all_of_its_answer(server_wire: Wire) -> None:
-    """An answer that waits for the reader's window counts as in flight, though its handler is done."""
+async def test_stop_waits_for_slow_reader_to_receive_its_response(server_wire: Wire) -> None:
+    """A response that is blocked by flow control is in flight although its handler has returned."""
     methods = Methods()
     served = await serve(server_wire, methods)
     async with raw.connect(served.target, settings={INITIAL_WINDOW_SIZE: 1000}) as peer:
@@ -252,8 +248,7 @@ async def test_stop_sends_a_slow_reader_all_of_its_answer(server_wire: Wire) -> 
         await soon(stopping)
 
 
-async def test_stop_is_not_held_up_by_a_reader_that_is_gone_deaf(server_wire: Wire) -> None:
-    """Beyond the time of grace nobody's window is waited for."""
+async def test_stop_does_not_wait_past_grace_for_stalled_reader(server_wire: Wire) -> None:
     methods = Methods()
     served = await serve(server_wire, methods)
     async with raw.connect(served.target, settings={INITIAL_WINDOW_SIZE: 0}) as peer:
@@ -263,8 +258,7 @@ async def test_stop_is_not_held_up_by_a_reader_that_is_gone_deaf(server_wire: Wi
         await soon(served.server.stop(0.3))
 
 
-async def test_server_restarted_on_its_port_is_found_again(rig: Rig) -> None:
-    """The same channel reaches the new server, and the port is free at once."""
+async def test_channel_reconnects_to_server_restarted_on_same_port(rig: Rig) -> None:
     methods = Methods()
     first = await rig.serve(methods.handler())
     channel = rig.connect(
@@ -275,15 +269,14 @@ async def test_server_restarted_on_its_port_is_found_again(rig: Rig) -> None:
     for number in range(3):
         assert await soon(echo(b"%d" % number, wait_for_ready=True)) == b"%d" % number
         await soon(first.server.stop(None))
-        # (A call that is written to a connection whose end is not known yet fails, as it should.)
+        # A call would correctly fail if the client has not yet noticed that the connection closed.
         if channel.get_state() is grpc.ChannelConnectivity.READY:
             await soon(channel.wait_for_state_change(grpc.ChannelConnectivity.READY))
         first = await rig.serve(methods.handler(), port=port)
         assert first.port == port
 
 
-async def test_stop_twice_takes_the_shorter_grace(rig: Rig) -> None:
-    """Whoever is in more of a hurry wins; both return."""
+async def test_concurrent_stops_use_the_shorter_grace(rig: Rig) -> None:
     methods = Methods()
     served = await rig.serve(methods.handler())
     unary = rig.connect(served).unary_unary(path("Wait"))(b"")
@@ -298,7 +291,7 @@ async def test_stop_twice_takes_the_shorter_grace(rig: Rig) -> None:
 
 
 async def test_wait_for_termination_returns_when_the_server_stops(server_wire: Wire) -> None:
-    """True says that the time is over, False that the server is gone."""
+    """It returns True after a timeout, and False once the server has stopped."""
     served = await serve(server_wire, Methods())
     assert await soon(served.server.wait_for_termination(0.05)) is True
     waiting = asyncio.ensure_future(served.server.wait_for_termination())
@@ -309,8 +302,8 @@ async def test_wait_for_termination_returns_when_the_server_stops(server_wire: W
     assert await soon(served.server.wait_for_termination()) is False
 
 
-async def test_server_started_or_stopped_out_of_turn_stays_sane(server_wire: Wire) -> None:
-    """Started twice is started; stopped before it was started is stopped; stopped is for ever."""
+async def test_server_handles_start_and_stop_in_any_order(server_wire: Wire) -> None:
+    """A second start and a stop before start are harmless, but a stopped server cannot start again."""
     served = await serve(server_wire, Methods())
     await served.server.start()
     async with raw.connect(served.target) as peer:

@@ -1,4 +1,4 @@
-"""grpcio's blocking client and server, which run on threads, with every transport on the other side."""
+"""Interoperability tests of grpcio's blocking client and server with each asyncio implementation."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Channel = grpc.Channel
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Echoes a message and its metadata."""
+    """Echo the request and its `x-` metadata."""
     metadata = tuple(
         (key, value) for key, value in context.invocation_metadata() or () if key.startswith("x-")
     )
@@ -43,29 +43,24 @@ async def echo(request: bytes, context: Context) -> bytes:
 
 
 async def count(request: bytes, context: Context) -> AsyncIterator[bytes]:
-    """Counts to a number."""
     for number in range(int(request)):
         yield b"%d" % number
 
 
 async def add(requests: AsyncIterator[bytes], context: Context) -> bytes:
-    """Adds numbers."""
     return b"%d" % sum([int(item) async for item in requests])
 
 
 async def chat(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
-    """Echoes a stream."""
     async for item in requests:
         yield item
 
 
 async def fail(request: bytes, context: Context) -> bytes:
-    """Fails."""
     await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "not today", (("x-why", "rain"),))
 
 
 async def wait(request: bytes, context: Context) -> bytes:
-    """Never answers."""
     await asyncio.Event().wait()
     return b""
 
@@ -81,7 +76,7 @@ ASYNC = service(
 
 
 async def on_threads(wire: Wire, use: Callable[[Channel], Any], *, secure: bool = False) -> Any:
-    """What `use` returns on a thread of its own, given a blocking channel to a server of a transport."""
+    """Start a server of `wire`, and run `use` on a thread with a blocking grpcio channel to it."""
     credentials = wire.ssl_server_credentials([authority().server]) if secure else None
     async with served(wire, ASYNC, credentials=credentials) as address:
         if secure:
@@ -97,7 +92,6 @@ async def on_threads(wire: Wire, use: Callable[[Channel], Any], *, secure: bool 
 
 @pytest.mark.parametrize("secure", [False, True])
 async def test_blocking_client_makes_calls_of_all_kinds(server_wire: Wire, secure: bool) -> None:
-    """Messages, metadata in both directions, streams."""
 
     def use(channel: Channel) -> None:
         answer, call = channel.unary_unary(path("Echo")).with_call(
@@ -116,8 +110,8 @@ async def test_blocking_client_makes_calls_of_all_kinds(server_wire: Wire, secur
     await on_threads(server_wire, use, secure=secure)
 
 
-async def test_blocking_client_learns_how_calls_fail(server_wire: Wire) -> None:
-    """Codes, details, trailing metadata, deadlines, cancellation."""
+async def test_blocking_client_receives_errors(server_wire: Wire) -> None:
+    """The cases cover codes, details, trailing metadata, deadlines and cancellation."""
 
     def use(channel: Channel) -> None:
         with pytest.raises(grpc.RpcError) as failed:
@@ -144,14 +138,13 @@ async def test_blocking_client_learns_how_calls_fail(server_wire: Wire) -> None:
 
 
 async def test_blocking_clients_on_many_threads_share_a_channel(server_wire: Wire) -> None:
-    """Each thread gets its own answers."""
 
     def use(channel: Channel) -> None:
         echoing = channel.unary_unary(path("Echo"))
 
         def work(number: int) -> None:
-            for turn in range(20):
-                assert echoing(b"%d %d" % (number, turn)) == b"%d %d" % (number, turn)
+            for index in range(20):
+                assert echoing(b"%d %d" % (number, index)) == b"%d %d" % (number, index)
 
         with ThreadPoolExecutor(12) as pool:
             list(pool.map(work, range(12)))
@@ -159,16 +152,16 @@ async def test_blocking_clients_on_many_threads_share_a_channel(server_wire: Wir
     await on_threads(server_wire, use)
 
 
-class Waits:
-    """What the handler that waits has seen."""
+class WaitEvents:
+    """Events that the blocking Wait handler sets when it starts and when it is cancelled."""
 
     def __init__(self) -> None:
         self.begun = threading.Event()
         self.cancelled = threading.Event()
 
 
-def blocking_methods(waits: Waits) -> grpc.GenericRpcHandler:
-    """The same methods as above, on threads."""
+def blocking_methods(waits: WaitEvents) -> grpc.GenericRpcHandler:
+    """Return blocking versions of the methods in `ASYNC`."""
 
     def echo(request: bytes, context: grpc.ServicerContext) -> bytes:
         metadata = tuple((key, value) for key, value in context.invocation_metadata() if key.startswith("x-"))
@@ -208,9 +201,9 @@ def blocking_methods(waits: Waits) -> grpc.GenericRpcHandler:
 
 
 @contextlib.asynccontextmanager
-async def calling(wire: Wire, *, secure: bool = False) -> AsyncIterator[tuple[grpc.aio.Channel, Waits]]:
-    """A channel of a transport to a blocking server, and what its handler that waits has seen."""
-    waits = Waits()
+async def calling(wire: Wire, *, secure: bool = False) -> AsyncIterator[tuple[grpc.aio.Channel, WaitEvents]]:
+    """Start a blocking grpcio server. Yield a channel of `wire` to it, and the Wait handler's events."""
+    waits = WaitEvents()
     server = grpc.server(ThreadPoolExecutor(8), [blocking_methods(waits)])
     if secure:
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([authority().server]))
@@ -227,14 +220,12 @@ async def calling(wire: Wire, *, secure: bool = False) -> AsyncIterator[tuple[gr
 
 
 async def items(many: list[bytes]) -> AsyncIterator[bytes]:
-    """A stream of requests."""
     for item in many:
         yield item
 
 
 @pytest.mark.parametrize("secure", [False, True])
 async def test_blocking_server_answers_calls_of_all_kinds(client_wire: Wire, secure: bool) -> None:
-    """Messages, metadata in both directions, streams."""
     async with calling(client_wire, secure=secure) as (channel, _):
         call = channel.unary_unary(path("Echo"))(b"x", metadata=(("x-a", "1"), ("x-b-bin", b"\0\xff")))
         assert await soon(call) == b"x"
@@ -253,8 +244,8 @@ async def test_blocking_server_answers_calls_of_all_kinds(client_wire: Wire, sec
         ]
 
 
-async def test_blocking_server_fails_calls_as_it_says(client_wire: Wire) -> None:
-    """Codes, details, trailing metadata, deadlines; a cancelled call ends the handler's context."""
+async def test_client_receives_errors_from_blocking_server(client_wire: Wire) -> None:
+    """A cancellation by the client also ends the handler's context."""
     async with calling(client_wire) as (channel, waits):
         failed = channel.unary_unary(path("Fail"))(b"")
         assert await soon(failed.code()) is grpc.StatusCode.FAILED_PRECONDITION
@@ -262,10 +253,10 @@ async def test_blocking_server_fails_calls_as_it_says(client_wire: Wire) -> None
         assert ("x-why", "rain") in set(await failed.trailing_metadata())
         unknown = channel.unary_unary(path("Nothing"))(b"")
         assert await soon(unknown.code()) is grpc.StatusCode.UNIMPLEMENTED
-        given_up = channel.unary_unary(path("Wait"))(b"")
+        cancelled = channel.unary_unary(path("Wait"))(b"")
         assert await asyncio.to_thread(waits.begun.wait, guard_s())
-        given_up.cancel()
-        assert await soon(given_up.code()) is grpc.StatusCode.CANCELLED
+        cancelled.cancel()
+        assert await soon(cancelled.code()) is grpc.StatusCode.CANCELLED
         assert await asyncio.to_thread(waits.cancelled.wait, guard_s())
         late = channel.unary_unary(path("Wait"))(b"", timeout=0.2)
         assert await soon(late.code()) is grpc.StatusCode.DEADLINE_EXCEEDED

@@ -1,4 +1,4 @@
-"""Programs that people have: grpcurl, curl, nghttp, h2load; each finds in every server what it finds in grpcio's."""
+"""Interoperability tests that run grpcurl, curl, nghttp and h2load against each server implementation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ REQUEST_FIELDS = ("content-type: application/grpc", "te: trailers")
 
 
 class Server(NamedTuple):
-    """A server of health, reflection and an echo."""
+    """A running server with health, reflection and echo services."""
 
     port: int
     health: health.aio.HealthServicer
@@ -38,7 +38,7 @@ class Server(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def serving(wire: Wire, address: str = "127.0.0.1:0", *, secure: bool = False) -> AsyncIterator[Server]:
-    """A server of a transport."""
+    """Run a server of `wire`. With `secure`, it requires mutual TLS."""
     echoed: list[bytes] = []
 
     async def echo(request: bytes, context: Context) -> bytes:
@@ -67,7 +67,7 @@ async def serving(wire: Wire, address: str = "127.0.0.1:0", *, secure: bool = Fa
 
 @pytest.fixture
 def body(tmp_path: Path) -> Path:
-    """A file with one framed message."""
+    """Return a file that holds one framed gRPC message."""
     file = tmp_path / "message"
     file.write_bytes(message(b"hello"))
     return file
@@ -75,7 +75,7 @@ def body(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def pems(tmp_path: Path) -> list[str]:
-    """Files of the authority, a client's certificate and its key."""
+    """Return the paths of the CA certificate, a client certificate and its key."""
     contents = {"root": authority().root, "chain": authority().client.chain, "key": authority().client.key}
     for name, content in contents.items():
         (tmp_path / name).write_bytes(content)
@@ -83,7 +83,7 @@ def pems(tmp_path: Path) -> list[str]:
 
 
 async def test_grpcurl_with_reflection_lists_and_describes(server_wire: Wire) -> None:
-    """Reflection is a stream of requests and answers."""
+    """Reflection uses a bidirectional stream."""
     async with serving(server_wire) as server:
         listed = await run("grpcurl", "-plaintext", f"127.0.0.1:{server.port}", "list")
         assert listed.out.split() == [HEALTH, reflection.SERVICE_NAME], listed
@@ -92,7 +92,6 @@ async def test_grpcurl_with_reflection_lists_and_describes(server_wire: Wire) ->
 
 
 async def test_grpcurl_with_health_checks_and_watches(server_wire: Wire) -> None:
-    """A unary call, its failure, and the first message of a stream that stays open."""
     async with serving(server_wire) as server:
         at = f"127.0.0.1:{server.port}"
         await server.health.set("store", health_pb2.HealthCheckResponse.SERVING)
@@ -116,7 +115,7 @@ async def test_grpcurl_with_health_checks_and_watches(server_wire: Wire) -> None
 
 
 async def test_grpcurl_with_mutual_tls_is_served(server_wire: Wire, pems: list[str]) -> None:
-    """With a client's certificate; without one it gets nothing."""
+    """Without a client certificate, the call fails."""
     root, chain, key = pems
     async with serving(server_wire, secure=True) as server:
         at = f"localhost:{server.port}"
@@ -126,17 +125,16 @@ async def test_grpcurl_with_mutual_tls_is_served(server_wire: Wire, pems: list[s
 
 
 async def test_grpcurl_on_a_unix_socket_is_served(server_wire: Wire, tmp_path: Path) -> None:
-    """An authority of its own: grpcurl names the socket's path."""
+    """grpcurl sends the socket's path as the `:authority`."""
     socket = tmp_path / "s"
     async with serving(server_wire, f"unix:{socket}"):
         done = await run("grpcurl", "-plaintext", "-unix", socket, f"{HEALTH}/Check")
         assert json.loads(done.out) == {"status": "SERVING"}, done
 
 
-async def test_curl_by_prior_knowledge_reads_message_and_trailers(
+async def test_curl_with_prior_knowledge_reads_message_and_trailers(
     server_wire: Wire, body: Path, tmp_path: Path
 ) -> None:
-    """A framed message posted; the answer, and grpc-status in the trailers."""
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     answer = tmp_path / "answer"
     options = ("-sS", "--http2-prior-knowledge", *fields, "--data-binary", f"@{body}", "-D", "-")
@@ -150,10 +148,9 @@ async def test_curl_by_prior_knowledge_reads_message_and_trailers(
         assert "grpc-message: nothing there" in done.out
 
 
-async def test_curl_over_mutual_tls_agrees_on_http2(
+async def test_curl_over_mutual_tls_negotiates_http2(
     server_wire: Wire, body: Path, tmp_path: Path, pems: list[str]
 ) -> None:
-    """By ALPN, with a client's certificate."""
     root, chain, key = pems
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     answer = tmp_path / "answer"
@@ -178,15 +175,15 @@ async def test_curl_over_mutual_tls_agrees_on_http2(
         assert done.out.startswith("HTTP/2 200")
 
 
-async def test_curl_with_http1_is_told_to_go(server_wire: Wire) -> None:
-    """It ends at once: with an error of curl's own, or with words for people."""
+async def test_curl_with_http1_is_rejected(server_wire: Wire) -> None:
+    """With grpcio, curl fails. kvwire responds with a readable explanation."""
     async with serving(server_wire) as server:
         done = await run("curl", "-sS", "--http1.1", f"http://127.0.0.1:{server.port}/")
         assert done.code != 0 if server_wire.name == "grpcio" else "This port serves gRPC" in done.out, done
 
 
 async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire, body: Path) -> None:
-    """nghttp sends PRIORITY frames, and a HEADERS frame with the flag; grpcio takes no padding."""
+    """nghttp sends PRIORITY frames and HEADERS with the PRIORITY flag. grpcio does not support padding."""
     fields = [part for field in (*REQUEST_FIELDS, ":method: POST") for part in ("-H", field)]
     padding = [] if server_wire.name == "grpcio" else ["-b", "17"]
     async with serving(server_wire) as server:
@@ -199,10 +196,8 @@ async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("-w", "10", "-W", "10"), ("--encoder-header-table-size=0",)])
-async def test_h2load_with_many_requests_sees_none_fail(
-    server_wire: Wire, body: Path, options: tuple[str, ...]
-) -> None:
-    """Thousands of calls on a few connections, also in windows of 1,023 octets."""
+async def test_h2load_requests_all_succeed(server_wire: Wire, body: Path, options: tuple[str, ...]) -> None:
+    """The variants use 1,023-byte windows and a disabled header table."""
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     async with serving(server_wire) as server:
         target = f"http://127.0.0.1:{server.port}{path('Echo')}"

@@ -1,4 +1,4 @@
-"""Clients that ask a silent server whether it lives: the dead one is given up in time, the living one is kept."""
+"""Tests that client keepalive detects a dead server in time and keeps a live connection open."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ OPTIONS = {
 WITHOUT_CALLS = ("grpc.keepalive_permit_without_calls", 1)
 
 
-def is_question(frame: h2.Frame) -> bool:
-    """Whether a frame asks whether we live."""
+def is_ping_request(frame: h2.Frame) -> bool:
+    """Return whether the frame is a PING that requires an acknowledgement."""
     return frame.type == h2.PING and not frame.flags & h2.ACK
 
 
 @contextlib.asynccontextmanager
 async def calling(wire: Wire, *options: tuple[str, Any]) -> AsyncIterator[tuple[raw.Listener, Any]]:
-    """A raw server, and a channel that asks whether it lives."""
+    """Run a raw server, and open a channel to it with keepalive enabled."""
     async with raw.listen() as listener:
         channel = wire.insecure_channel(listener.address, options=list({**OPTIONS, **dict(options)}.items()))
         try:
@@ -50,19 +50,19 @@ async def calling(wire: Wire, *options: tuple[str, Any]) -> AsyncIterator[tuple[
 
 
 def begin(channel: Any, **options: Any) -> asyncio.Future[grpc.StatusCode]:
-    """A call's code, once it has one."""
+    """Start a unary call and return a future of its status code."""
     return asyncio.ensure_future(
         channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S, **options).code()
     )
 
 
 async def reply(peer: raw.Peer, stream: int) -> None:
-    """Answer a call."""
+    """Send a successful response."""
     await peer.send(response(stream), data(stream, message(b"answer")), trailers(stream))
 
 
-async def be_called(listener: raw.Listener, channel: Any) -> raw.Peer:
-    """A connection on which one call was answered."""
+async def complete_one_call(listener: raw.Listener, channel: Any) -> raw.Peer:
+    """Complete one call on a new connection and return the server's end of that connection."""
     code = begin(channel, wait_for_ready=True)
     peer = await listener.accept()
     await peer.send(trailers_only((await listener.request(peer)).stream, 5))
@@ -70,9 +70,11 @@ async def be_called(listener: raw.Listener, channel: Any) -> raw.Peer:
     return peer
 
 
-@pytest.mark.parametrize("way", ["deaf", "frozen"])
-async def test_server_that_answers_no_ping_fails_calls_in_time(client_wire: Wire, way: str) -> None:
-    """UNAVAILABLE after the interval and the time-out, whether or not bytes still leave; the next call goes elsewhere."""
+@pytest.mark.parametrize("failure", ["ignores pings", "frozen"])
+async def test_unacknowledged_ping_fails_calls_after_keepalive_timeout(
+    client_wire: Wire, failure: str
+) -> None:
+    """The calls fail whether or not the server still reads, and the next call reconnects."""
     async with calling(client_wire) as (listener, channel):
         unary = begin(channel)
         watch = channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
@@ -84,19 +86,19 @@ async def test_server_that_answers_no_ping_fails_calls_in_time(client_wire: Wire
             await peer.send(response((await listener.request(peer)).stream))
         await peer.settled()
         peer.answers_pings = False
-        if way == "frozen":
+        if failure == "frozen":
             await peer.stop_reading()
         with takes(DETECTION_S):
             assert {await soon(code) for code in codes} == {UNAVAILABLE}
-        if way == "deaf":
+        if failure == "ignores pings":
             await peer.end()
-        await be_called(listener, channel)
+        await complete_one_call(listener, channel)
 
 
-async def test_server_that_dies_while_idle_is_left_without_a_word(client_wire: Wire) -> None:
-    """With pings permitted without calls the connection is closed before anybody needs it."""
+async def test_keepalive_closes_dead_idle_connection(client_wire: Wire) -> None:
+    """With `grpc.keepalive_permit_without_calls`, the client closes it before any call can fail."""
     async with calling(client_wire, WITHOUT_CALLS) as (listener, channel):
-        peer = await be_called(listener, channel)
+        peer = await complete_one_call(listener, channel)
         peer.answers_pings = False
         await peer.end()
         code = begin(channel)
@@ -105,34 +107,33 @@ async def test_server_that_dies_while_idle_is_left_without_a_word(client_wire: W
         assert await soon(code) is grpc.StatusCode.OK
 
 
-async def test_server_that_lives_keeps_its_idle_connection(client_wire: Wire) -> None:
-    """Ping after ping is answered, and the next call finds the connection warm."""
+async def test_keepalive_keeps_live_idle_connection(client_wire: Wire) -> None:
     async with calling(client_wire, WITHOUT_CALLS) as (listener, channel):
-        peer = await be_called(listener, channel)
+        peer = await complete_one_call(listener, channel)
         for _ in range(2):
-            await peer.take(is_question)
+            await peer.take(is_ping_request)
         code = begin(channel)
         await reply(peer, (await listener.request(peer)).stream)
         assert await soon(code) is grpc.StatusCode.OK
         assert len(listener.peers) == 1
 
 
-async def test_idle_connection_is_not_pinged_unless_that_is_permitted(client_wire: Wire) -> None:
-    """Without calls no pings; as soon as there is a call they come."""
+async def test_idle_connection_is_not_pinged_by_default(client_wire: Wire) -> None:
+    """Pings start as soon as there is a call."""
     async with calling(client_wire) as (listener, channel):
-        peer = await be_called(listener, channel)
-        await asyncio.sleep(0.3)  # longer than the interval: that nothing comes takes time to see
-        assert not any(is_question(frame) for frame in peer.seen)
+        peer = await complete_one_call(listener, channel)
+        await asyncio.sleep(0.3)  # Wait longer than the interval to see that no ping is sent.
+        assert not any(is_ping_request(frame) for frame in peer.seen)
         code = begin(channel)
         stream = (await listener.request(peer)).stream
-        await peer.take(is_question)
+        await peer.take(is_ping_request)
         await reply(peer, stream)
         assert await soon(code) is grpc.StatusCode.OK
         assert len(listener.peers) == 1
 
 
-async def test_server_that_sends_messages_is_not_asked_or_not_doubted(client_wire: Wire) -> None:
-    """Whoever sends lives: a stream goes on for several time-outs."""
+async def test_incoming_messages_count_as_keepalive(client_wire: Wire) -> None:
+    """The stream outlives several keepalive timeouts although no ping is acknowledged."""
     async with calling(client_wire) as (listener, channel):
         call = channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
         peer = await listener.accept()
@@ -147,8 +148,8 @@ async def test_server_that_sends_messages_is_not_asked_or_not_doubted(client_wir
         assert await soon(call.code()) is grpc.StatusCode.OK
 
 
-async def test_server_that_went_away_and_dies_fails_its_last_calls(client_wire: Wire) -> None:
-    """A connection that takes no new calls is watched for as long as it has old ones."""
+async def test_keepalive_continues_on_draining_connection(client_wire: Wire) -> None:
+    """After a GOAWAY, the client monitors the connection for as long as it has calls."""
     async with calling(client_wire) as (listener, channel):
         code = begin(channel)
         peer = await listener.accept()
@@ -161,39 +162,37 @@ async def test_server_that_went_away_and_dies_fails_its_last_calls(client_wire: 
         await peer.end()
 
 
-async def test_server_that_calls_the_pings_too_many_gets_half_of_them(client_wire: Wire) -> None:
-    """gRFC A8: GOAWAY with "too_many_pings" doubles the interval of the channel's next connections."""
+async def test_too_many_pings_goaway_doubles_keepalive_interval(client_wire: Wire) -> None:
+    """gRFC A8 requires this for the channel's later connections."""
     async with calling(client_wire, WITHOUT_CALLS) as (listener, channel):
         for interval_s in (INTERVAL_S, 2 * INTERVAL_S):
-            peer = await be_called(listener, channel)
+            peer = await complete_one_call(listener, channel)
             with takes(interval_s):
-                await peer.take(is_question)
+                await peer.take(is_ping_request)
             await peer.send(goaway(1, h2.ENHANCE_YOUR_CALM, b"too_many_pings"))
             await peer.end()
 
 
-async def test_client_whose_event_loop_stalls_reads_before_it_gives_up(
-    client_wire: Wire, virtual_clock: VirtualClock
-) -> None:
-    """The keepalive timeout expires during the stall. The answer that is read just afterwards still counts."""
+async def test_keepalive_survives_event_loop_stall(client_wire: Wire, virtual_clock: VirtualClock) -> None:
+    """The timeout expires during the stall, but an acknowledgement read just afterwards still counts."""
     async with calling(client_wire) as (listener, channel):
         code = begin(channel)
         peer = await listener.accept()
         peer.answers_pings = False
         stream = (await listener.request(peer)).stream
-        question = await peer.take(is_question)
+        ping = await peer.take(is_ping_request)
         virtual_clock.stall(10 * TIMEOUT_S)
         await asyncio.sleep(0.01)
-        await peer.send(h2.ping(question.payload, ack=True))
-        await peer.take(is_question)
+        await peer.send(h2.ping(ping.payload, ack=True))
+        await peer.take(is_ping_request)
         await reply(peer, stream)
         assert await soon(code) is grpc.StatusCode.OK
 
 
-async def test_options_of_the_sdk_detect_a_dead_connection_within_three_seconds(client_wire: Wire) -> None:
+async def test_sdk_options_detect_dead_connection_within_three_seconds(client_wire: Wire) -> None:
     """The SDK then has time to retry within its default timeout."""
     async with calling(client_wire, *channels.OPTIONS) as (listener, channel):
-        peer = await be_called(listener, channel)
+        peer = await complete_one_call(listener, channel)
         await peer.stop_reading()
         with takes(0, 3):
             assert await soon(begin(channel)) is UNAVAILABLE

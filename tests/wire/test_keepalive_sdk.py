@@ -1,4 +1,4 @@
-"""The SDK over connections that something in between forgot while they were idle, as a NAT, a VPN or a proxy does."""
+"""Tests of the SDK over idle connections that a NAT, VPN or proxy has silently dropped."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.fake_cluster import FakeCluster, FakeNode
 
 pytestmark = pytest.mark.usefixtures("real_clock")
 TIMEOUT_S = 50
-"""A guard that is shorter than the minute for which grpcio waits for the answer to a ping by default."""
+"""A guard timeout that is shorter than grpcio's default ping timeout of one minute."""
 
 
 class Nat:
-    """Passes connections on to a port. `forget()` leaves open those that there are, and passes nothing more over them."""
+    """A TCP proxy that can silently drop the traffic of its open connections, as an expired NAT does."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -26,10 +26,10 @@ class Nat:
         self._relays: set[asyncio.Task[None]] = set()
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """One connection."""
-        beyond, outlet = await asyncio.open_connection("127.0.0.1", self._port)
+        """Start forwarding one connection."""
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", self._port)
         forgotten = self._forgotten
-        for source, sink in ((reader, outlet), (beyond, writer)):
+        for source, sink in ((reader, server_writer), (server_reader, writer)):
             task = asyncio.create_task(self._relay(source, sink, forgotten))
             self._relays.add(task)
 
@@ -43,12 +43,12 @@ class Nat:
             writer.close()
 
     def forget(self) -> None:
-        """All connections that there are."""
+        """Drop all further traffic of the current connections without closing them."""
         self._forgotten.set()
         self._forgotten = asyncio.Event()
 
     async def close(self) -> None:
-        """End all relays."""
+        """Cancel all forwarding tasks."""
         for task in self._relays:
             task.cancel()
         await asyncio.gather(*self._relays, return_exceptions=True)
@@ -56,7 +56,7 @@ class Nat:
 
 @contextlib.asynccontextmanager
 async def behind_a_nat(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Nat, str]]:
-    """A node that is reached, and known, by the NAT's address alone."""
+    """Run a node that advertises only the NAT's address. Yield the NAT and the URI."""
     async with FakeCluster(nodes=1) as cluster:
         nat = Nat(cluster.nodes["n1"].port)
         listening = await asyncio.start_server(nat.connect, "127.0.0.1", 0)
@@ -69,8 +69,8 @@ async def behind_a_nat(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[N
             await nat.close()
 
 
-def call_of(kind: str, uri: str) -> tuple[Callable[..., Awaitable[Any]], Callable[[], Awaitable[Any]]]:
-    """How to put a key with a client of that kind, and how to close it."""
+def make_client(kind: str, uri: str) -> tuple[Callable[..., Awaitable[Any]], Callable[[], Awaitable[Any]]]:
+    """Create a client of the given kind, and return async functions to put a key and to close it."""
     if kind == "threads":
         blocking = kvclient.connect_sync(f"{uri}?timeout={TIMEOUT_S}")
         return lambda *put: asyncio.to_thread(blocking.put, *put), lambda: asyncio.to_thread(blocking.close)
@@ -79,12 +79,10 @@ def call_of(kind: str, uri: str) -> tuple[Callable[..., Awaitable[Any]], Callabl
 
 
 @pytest.mark.parametrize("kind", ["kvwire", "grpcio", "threads"])
-async def test_connection_forgotten_while_idle_is_replaced(
-    kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The write that finds out is sent again over a new connection, and succeeds: nobody hears of an unknown outcome."""
+async def test_silently_dropped_connection_is_replaced(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The SDK retries the write on a new connection, so the application sees no OutcomeUnknown."""
     async with behind_a_nat(monkeypatch) as (nat, uri):
-        put, close = call_of(kind, uri)
+        put, close = make_client(kind, uri)
         try:
             await put("k", "1")
             nat.forget()

@@ -1,6 +1,7 @@
-"""Messages of every size pass unchanged, in all four kinds of call; those above a limit are refused, their connection lives.
+"""Tests that messages of all sizes arrive intact, and that an oversized message fails only its call.
 
-The limits: `grpc.max_receive_message_length` (4 MiB by default) and `grpc.max_send_message_length` (none), of either side.
+Each side has the limits `grpc.max_receive_message_length` (4 MiB by default) and
+`grpc.max_send_message_length` (unlimited by default).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.wire.pairs import (
     Wire,
     collect,
     path,
-    refusal,
+    rpc_error,
     soon,
     stream_stream,
     stream_unary,
@@ -45,13 +46,13 @@ SIZES = [
     MIB,
     4 * MIB,
 ]
-"""Around the least frame of HTTP/2 and its first window; the last is the default limit."""
+"""Sizes around HTTP/2's default frame size and initial window. The last is the default receive limit."""
 RECEIVE = "grpc.max_receive_message_length"
 SEND = "grpc.max_send_message_length"
 
 
 def noise(size: int) -> bytes:
-    """Bytes in which nothing can change places unseen."""
+    """Return deterministic random bytes, so that any reordering is detected."""
     return random.Random(size).randbytes(size)
 
 
@@ -74,18 +75,18 @@ async def copy(requests: AsyncIterator[bytes], context: Context) -> AsyncIterato
 
 
 async def make(request: bytes, context: Context) -> bytes:
-    """As many bytes as it is told."""
+    """Return the requested number of bytes."""
     return b"x" * int(request)
 
 
 async def make_stream(request: bytes, context: Context) -> AsyncIterator[bytes]:
-    """A small message, then as many bytes as it is told."""
+    """Send a small message and then one of the requested size."""
     yield b"small"
     yield b"x" * int(request)
 
 
 async def open_all(rig: Rig, server: Any = (), channel: Any = ()) -> Any:
-    """A channel to all of these."""
+    """Serve all the handlers above and return a channel. `server` and `channel` are option lists."""
     return await rig.open(
         Echo=unary_unary(echo),
         Twice=unary_stream(twice),
@@ -99,7 +100,6 @@ async def open_all(rig: Rig, server: Any = (), channel: Any = ()) -> Any:
 
 
 async def test_messages_of_every_size_pass_unchanged(rig: Rig) -> None:
-    """Empty ones, those that just fit a frame and those that do not, up to the default limit; one after the other."""
     channel = await open_all(rig)
     for size in SIZES:
         message = noise(size)
@@ -114,25 +114,28 @@ async def test_messages_of_every_size_pass_unchanged(rig: Rig) -> None:
     assert await soon(channel.stream_unary(path("Join"))(parts)) == b"".join(parts)
 
 
-async def test_messages_of_mixed_sizes_at_once_do_not_mix(rig: Rig) -> None:
-    """Large and small calls share the connection, and each gets its own."""
+async def test_concurrent_messages_of_mixed_sizes_arrive_intact(rig: Rig) -> None:
     channel = await open_all(rig)
     messages = [noise(size) for size in (MIB, 1, 300 * KIB, 0, 100 * KIB, 17, 2 * MIB, 5 * KIB)] * 3
     method = channel.unary_unary(path("Echo"))
     assert await soon(asyncio.gather(*map(method, messages))) == messages
 
 
-async def assert_exhausted(call: Any, words: str, wire: Wire | None = None) -> None:
-    """`wire`: of a client that streams requests; grpcio's may take its failing write for the end of the call."""
-    error = await refusal(call)
+async def assert_exhausted(call: Any, text: str, wire: Wire | None = None) -> None:
+    """Assert that a call fails with RESOURCE_EXHAUSTED and that its details contain `text`.
+
+    Pass the client's `wire` if it streams requests, because grpcio may then report the failed write as
+    INTERNAL.
+    """
+    error = await rpc_error(call)
     if wire is not None and wire.name == GRPCIO and error.code() is StatusCode.INTERNAL:
         return
     assert error.code() is StatusCode.RESOURCE_EXHAUSTED
-    assert words in error.details()
+    assert text in error.details()
 
 
-async def test_messages_above_the_default_limit_are_exhausting(rig: Rig) -> None:
-    """4 MiB pass (see above), one byte more is refused by who receives it; nobody has to say so."""
+async def test_message_above_default_limit_is_rejected(rig: Rig) -> None:
+    """The receiver rejects a message that is one byte larger than 4 MiB."""
     channel = await open_all(rig)
     echo_ = channel.unary_unary(path("Echo"))
     make_ = channel.unary_unary(path("Make"))
@@ -142,57 +145,57 @@ async def test_messages_above_the_default_limit_are_exhausting(rig: Rig) -> None
 
 
 @pytest.mark.parametrize("size", [101, 3 * MIB])
-async def test_messages_above_what_a_server_receives_are_refused(rig: Rig, size: int) -> None:
-    """Each kind of call ends as RESOURCE_EXHAUSTED by its first message that is too large; the connection serves the next.
+async def test_message_above_server_receive_limit_is_rejected(rig: Rig, size: int) -> None:
+    """The connection remains usable.
 
-    (grpcio's server takes a tenth of a second and more for each: it is asked less.)
+    A grpcio server takes 0.1 s or more per rejection, so it runs fewer cases.
     """
     channel = await open_all(rig, server=[(RECEIVE, 100)])
     client = rig.pair.client
     fits = noise(100)
     large = noise(size)
-    told = f"SERVER: Received message larger than max ({size} vs. 100)"
+    details = f"SERVER: Received message larger than max ({size} vs. 100)"
     assert await soon(channel.unary_unary(path("Echo"))(fits)) == fits
     assert await soon(collect(channel.stream_stream(path("Copy"))([fits, fits]))) == [fits, fits]
-    await assert_exhausted(channel.unary_unary(path("Echo"))(large), told)
-    await assert_exhausted(channel.stream_unary(path("Join"))([fits, large]), told, client)
+    await assert_exhausted(channel.unary_unary(path("Echo"))(large), details)
+    await assert_exhausted(channel.stream_unary(path("Join"))([fits, large]), details, client)
     if size < MIB or rig.pair.server.name != GRPCIO:
-        await assert_exhausted(collect(channel.unary_stream(path("Twice"))(large)), told)
-        await assert_exhausted(collect(channel.stream_stream(path("Copy"))([fits, large])), told, client)
+        await assert_exhausted(collect(channel.unary_stream(path("Twice"))(large)), details)
+        await assert_exhausted(collect(channel.stream_stream(path("Copy"))([fits, large])), details, client)
     assert await soon(channel.unary_unary(path("Echo"))(fits)) == fits
 
 
-async def test_messages_above_what_a_server_sends_are_refused(rig: Rig) -> None:
-    """The handler answers too much: its caller learns who was at fault, after what came before."""
+async def test_message_above_server_send_limit_is_rejected(rig: Rig) -> None:
+    """Earlier messages are delivered, and the details name the server as the cause."""
     channel = await open_all(rig, server=[(SEND, 100)])
-    told = "SERVER: Sent message larger than max (101 vs. 100)"
+    details = "SERVER: Sent message larger than max (101 vs. 100)"
     assert await soon(channel.unary_unary(path("Make"))(b"100")) == b"x" * 100
-    await assert_exhausted(channel.unary_unary(path("Make"))(b"101"), told)
+    await assert_exhausted(channel.unary_unary(path("Make"))(b"101"), details)
     call = channel.unary_stream(path("MakeStream"))(b"101")
     assert await soon(call.read()) == b"small"
-    await assert_exhausted(call.read(), told)
-    await assert_exhausted(channel.stream_unary(path("Join"))([noise(50), noise(51)]), told)
+    await assert_exhausted(call.read(), details)
+    await assert_exhausted(channel.stream_unary(path("Join"))([noise(50), noise(51)]), details)
     assert await soon(channel.unary_unary(path("Make"))(b"100")) == b"x" * 100
 
 
 @pytest.mark.parametrize("size", [101, 3 * MIB])
-async def test_messages_above_what_a_client_receives_are_refused(rig: Rig, size: int) -> None:
-    """The call ends here, after what came before, and is cancelled at the server; the connection serves the next."""
+async def test_message_above_client_receive_limit_is_rejected(rig: Rig, size: int) -> None:
+    """Earlier messages are delivered, and the connection remains usable."""
     channel = await open_all(rig, channel=[(RECEIVE, 100)])
-    told = f"CLIENT: Received message larger than max ({size} vs. 100)"
-    wish = b"%d" % size
+    details = f"CLIENT: Received message larger than max ({size} vs. 100)"
+    requested = b"%d" % size
     assert await soon(channel.unary_unary(path("Make"))(b"100")) == b"x" * 100
-    await assert_exhausted(channel.unary_unary(path("Make"))(wish), told)
-    call = channel.unary_stream(path("MakeStream"))(wish)
+    await assert_exhausted(channel.unary_unary(path("Make"))(requested), details)
+    call = channel.unary_stream(path("MakeStream"))(requested)
     assert await soon(call.read()) == b"small"
-    await assert_exhausted(call.read(), told)
-    await assert_exhausted(channel.stream_unary(path("Join"))([noise(size)]), told)
-    await assert_exhausted(collect(channel.stream_stream(path("Copy"))([noise(size)])), told)
+    await assert_exhausted(call.read(), details)
+    await assert_exhausted(channel.stream_unary(path("Join"))([noise(size)]), details)
+    await assert_exhausted(collect(channel.stream_stream(path("Copy"))([noise(size)])), details)
     assert await soon(channel.unary_unary(path("Make"))(b"100")) == b"x" * 100
 
 
-async def test_messages_above_what_a_client_sends_are_refused(rig: Rig) -> None:
-    """Nothing of them leaves; the call ends as RESOURCE_EXHAUSTED, the next one is served."""
+async def test_message_above_client_send_limit_is_rejected(rig: Rig) -> None:
+    """The message never reaches the server, and the next call succeeds."""
     called: list[int] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -205,19 +208,21 @@ async def test_messages_above_what_a_client_sends_are_refused(rig: Rig) -> None:
         Copy=stream_stream(copy),
         channel={"options": [(SEND, 100)]},
     )
-    told = "CLIENT: Sent message larger than max (101 vs. 100)"
+    details = "CLIENT: Sent message larger than max (101 vs. 100)"
     fits = noise(100)
     large = noise(101)
     await soon(channel.unary_unary(path("H"))(fits))
-    await assert_exhausted(channel.unary_unary(path("H"))(large), told)
-    await assert_exhausted(channel.stream_unary(path("Join"))([fits, large]), told, rig.pair.client)
-    await assert_exhausted(collect(channel.stream_stream(path("Copy"))([fits, large])), told, rig.pair.client)
+    await assert_exhausted(channel.unary_unary(path("H"))(large), details)
+    await assert_exhausted(channel.stream_unary(path("Join"))([fits, large]), details, rig.pair.client)
+    await assert_exhausted(
+        collect(channel.stream_stream(path("Copy"))([fits, large])), details, rig.pair.client
+    )
     await soon(channel.unary_unary(path("H"))(fits))
     assert called == [100, 100]
 
 
 async def test_write_of_a_message_above_the_limit_ends_the_call(rig: Rig) -> None:
-    """`write()` itself tells the code; so does awaiting the call."""
+    """Both `write()` and awaiting the call raise the error."""
     channel = await open_all(rig, channel=[(SEND, 100)])
     call = channel.stream_unary(path("Join"))()
     await soon(call.write(noise(100)))
@@ -230,12 +235,13 @@ async def test_write_of_a_message_above_the_limit_ends_the_call(rig: Rig) -> Non
 
 
 @pytest.mark.parametrize("side", ["server", "channel"])
-async def test_messages_without_limit_or_with_none_at_all(rig: Rig, side: str) -> None:
-    """-1 lets any size pass; 0 lets nothing pass but empty messages."""
-    free = await open_all(rig, server=[(RECEIVE, -1), (SEND, -1)], channel=[(RECEIVE, -1), (SEND, -1)])
+async def test_limit_of_minus_one_is_unlimited_and_zero_allows_only_empty_messages(
+    rig: Rig, side: str
+) -> None:
+    unlimited = await open_all(rig, server=[(RECEIVE, -1), (SEND, -1)], channel=[(RECEIVE, -1), (SEND, -1)])
     large = noise(5 * MIB)
-    assert await soon(free.unary_unary(path("Echo"))(large)) == large
+    assert await soon(unlimited.unary_unary(path("Echo"))(large)) == large
     for option in (RECEIVE, SEND):
-        shut = await open_all(rig, **{side: [(option, 0)]})
-        assert await soon(shut.unary_unary(path("Echo"))(b"")) == b""
-        await assert_exhausted(shut.unary_unary(path("Echo"))(b"x"), "(1 vs. 0)")
+        limited = await open_all(rig, **{side: [(option, 0)]})
+        assert await soon(limited.unary_unary(path("Echo"))(b"")) == b""
+        await assert_exhausted(limited.unary_unary(path("Echo"))(b"x"), "(1 vs. 0)")

@@ -1,4 +1,4 @@
-"""Metadata of calls: there and back, early and late, in text and in bytes, in order, and within limits."""
+"""Tests of request, initial and trailing metadata: text and binary values, order, timing and validation."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.wire.pairs import (
     Context,
     Rig,
     path,
-    refusal,
+    rpc_error,
     soon,
     stream_unary,
     unary_stream,
@@ -55,26 +55,26 @@ ILLEGAL: dict[str, Any] = {
 }
 
 
-def of(metadata: Any) -> list[tuple[str, str | bytes]]:
-    """The metadata without what the transport adds."""
+def user_metadata(metadata: Any) -> list[tuple[str, str | bytes]]:
+    """Return the metadata pairs without the `user-agent` that the transport adds."""
     return [(key, value) for key, value in metadata if key != "user-agent"]
 
 
-def text(metadata: Any) -> list[tuple[str, str | bytes]]:
-    """As it is received: text is text, also when sent as bytes."""
+def as_received(metadata: Any) -> list[tuple[str, str | bytes]]:
+    """Return the metadata as it must be received, with bytes values of non-binary keys decoded."""
     return [
         (key, value.decode() if isinstance(value, bytes) and not key.endswith("-bin") else value)
         for key, value in metadata
     ]
 
 
-async def test_metadata_of_every_sort_arrives_as_sent_three_times(rig: Rig) -> None:
-    """Invocation, initial and trailing metadata hold what was given: keys, types, duplicates in order."""
+async def test_request_initial_and_trailing_metadata_arrive_as_sent(rig: Rig) -> None:
+    """Keys, value types and the order of duplicates are preserved."""
     seen: list[Any] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
         sent = LEGAL[request.decode()]
-        seen.append(of(context.invocation_metadata()))
+        seen.append(user_metadata(context.invocation_metadata()))
         await context.send_initial_metadata(sent)
         context.set_trailing_metadata(sent)
         return b""
@@ -83,20 +83,19 @@ async def test_metadata_of_every_sort_arrives_as_sent_three_times(rig: Rig) -> N
     for name, sent in LEGAL.items():
         call = method(name.encode(), metadata=sent)
         await soon(call)
-        wanted = text(sent)
+        wanted = as_received(sent)
         assert seen.pop() == wanted, name
-        assert of(await call.initial_metadata()) == wanted, name
-        assert of(await call.trailing_metadata()) == wanted, name
+        assert user_metadata(await call.initial_metadata()) == wanted, name
+        assert user_metadata(await call.trailing_metadata()) == wanted, name
 
 
 @pytest.mark.parametrize(
     "sent", [None, (), [], grpc.aio.Metadata()], ids=["none", "tuple", "list", "metadata"]
 )
-async def test_no_metadata_in_any_form_is_fine(rig: Rig, sent: Any) -> None:
-    """Nothing given, nothing arrives."""
+async def test_empty_metadata_is_accepted_in_any_form(rig: Rig, sent: Any) -> None:
 
     async def handler(request: bytes, context: Context) -> bytes:
-        assert not of(context.invocation_metadata())
+        assert not user_metadata(context.invocation_metadata())
         return b""
 
     call = (await rig.unary_unary(handler))(b"", metadata=sent)
@@ -115,7 +114,7 @@ async def test_no_metadata_in_any_form_is_fine(rig: Rig, sent: Any) -> None:
     ids=["tuple", "list", "metadata"],
 )
 async def test_metadata_in_any_form_is_received_as_metadata(rig: Rig, sent: Any) -> None:
-    """The caller gets `grpc.aio.Metadata`; the handler a sequence of pairs that have names, too."""
+    """The client gets a `grpc.aio.Metadata`, and the handler gets a tuple of named pairs."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         received = context.invocation_metadata()
@@ -135,8 +134,7 @@ async def test_metadata_in_any_form_is_received_as_metadata(rig: Rig, sent: Any)
 
 
 @pytest.mark.parametrize("sent", ILLEGAL.values(), ids=ILLEGAL)
-async def test_illegal_metadata_of_caller_is_refused_unsent(rig: Rig, sent: Any) -> None:
-    """A header that HTTP/2 does not allow is the caller's mistake: an exception, and the handler never runs."""
+async def test_illegal_request_metadata_raises_before_sending(rig: Rig, sent: Any) -> None:
     called: list[bytes] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -154,10 +152,10 @@ async def test_illegal_metadata_of_caller_is_refused_unsent(rig: Rig, sent: Any)
 @pytest.mark.parametrize(
     "sent", [ILLEGAL[name] for name in ("upper case", "empty key", "line break", "unicode", "number")]
 )
-async def test_illegal_metadata_of_handler_ends_the_call(
+async def test_illegal_response_metadata_fails_the_call(
     rig: Rig, sent: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It is the handler's mistake: the caller gets INTERNAL or UNKNOWN, and no broken header."""
+    """The client gets INTERNAL or UNKNOWN instead of a malformed header."""
     caplog.set_level(logging.CRITICAL)
 
     async def initial(request: bytes, context: Context) -> bytes:
@@ -178,13 +176,12 @@ async def test_illegal_metadata_of_handler_ends_the_call(
         I=unary_unary(initial), T=unary_unary(trailing), A=unary_unary(aborting), Echo=unary_unary(echo)
     )
     for method in "ITA":
-        error = await refusal(channel.unary_unary(path(method))(b""))
+        error = await rpc_error(channel.unary_unary(path(method))(b""))
         assert error.code() in (StatusCode.INTERNAL, StatusCode.UNKNOWN), method
     assert await soon(channel.unary_unary(path("Echo"))(b"on")) == b"on"
 
 
-async def test_reserved_keys_of_caller_are_not_believed(rig: Rig) -> None:
-    """What the transport itself says (`te`, `content-type`, `grpc-encoding`) cannot be said by metadata."""
+async def test_metadata_cannot_override_reserved_headers(rig: Rig) -> None:
     seen: list[Any] = []
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -192,16 +189,16 @@ async def test_reserved_keys_of_caller_are_not_believed(rig: Rig) -> None:
         return request
 
     method = await rig.unary_unary(handler)
-    lies = (("te", "x"), ("content-type", "text/html"), ("grpc-encoding", "gzip"), ("user-agent", "me"))
-    for lie in lies:
-        assert await soon(method(b"x", metadata=(lie, ("kept", "1")))) == b"x"
+    overrides = (("te", "x"), ("content-type", "text/html"), ("grpc-encoding", "gzip"), ("user-agent", "me"))
+    for override in overrides:
+        assert await soon(method(b"x", metadata=(override, ("kept", "1")))) == b"x"
         received = seen.pop()
         assert received["kept"] == "1"
-        assert received.get(lie[0], "") != lie[1]
+        assert received.get(override[0], "") != override[1]
 
 
 async def test_transport_headers_stay_out_of_metadata(rig: Rig) -> None:
-    """A handler sees the caller's metadata and the user agent; no pseudo header, no `te`, no `grpc-accept-encoding`."""
+    """A handler sees only the client's metadata and the user agent."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         return ",".join(sorted(key for key, _ in context.invocation_metadata())).encode()
@@ -209,11 +206,10 @@ async def test_transport_headers_stay_out_of_metadata(rig: Rig) -> None:
     method = await rig.unary_unary(handler)
     call = method(b"", metadata=(("mine", "1"),), timeout=FOREVER_S)
     assert await soon(call) == b"mine,user-agent"
-    assert of(await call.initial_metadata()) == of(await call.trailing_metadata()) == []
+    assert user_metadata(await call.initial_metadata()) == user_metadata(await call.trailing_metadata()) == []
 
 
-async def test_user_agent_with_primary_begins_with_it(rig: Rig) -> None:
-    """`grpc.primary_user_agent` comes first, the library after it."""
+async def test_primary_user_agent_precedes_library_user_agent(rig: Rig) -> None:
 
     async def handler(request: bytes, context: Context) -> bytes:
         return str(dict(context.invocation_metadata())["user-agent"]).encode()
@@ -224,8 +220,7 @@ async def test_user_agent_with_primary_begins_with_it(rig: Rig) -> None:
     assert await soon(method(b"")) == b"shop/1.2 " + library
 
 
-async def test_default_authority_of_channel_changes_no_call(rig: Rig) -> None:
-    """A server does not mind under which name it is called."""
+async def test_server_accepts_any_authority(rig: Rig) -> None:
 
     async def handler(request: bytes, context: Context) -> bytes:
         return request
@@ -236,8 +231,8 @@ async def test_default_authority_of_channel_changes_no_call(rig: Rig) -> None:
     assert await soon(method(b"x")) == b"x"
 
 
-async def test_peer_of_a_call_is_an_address(rig: Rig) -> None:
-    """`peer()` names the caller's address in gRPC's form; without TLS nobody is authenticated."""
+async def test_context_peer_is_the_client_address(rig: Rig) -> None:
+    """Without TLS, the peer has no identity."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         assert context.peer_identities() is None
@@ -250,8 +245,8 @@ async def test_peer_of_a_call_is_an_address(rig: Rig) -> None:
     assert 0 < int(port) < 65536
 
 
-async def test_initial_metadata_asked_for_early_is_the_first_sent(rig: Rig) -> None:
-    """It may be awaited before the response is (grpcio gives it with the response); sending it twice is a mistake."""
+async def test_initial_metadata_can_be_awaited_early_and_sent_only_once(rig: Rig) -> None:
+    """grpcio delivers it together with the response."""
     go = asyncio.Event()
 
     async def handler(request: bytes, context: Context) -> bytes:
@@ -271,7 +266,7 @@ async def test_initial_metadata_asked_for_early_is_the_first_sent(rig: Rig) -> N
 
 
 async def test_initial_metadata_of_streams_arrives_with_first_message(rig: Rig) -> None:
-    """Without `send_initial_metadata` it is empty, and there as soon as a message is."""
+    """It is empty if the handler does not call `send_initial_metadata`."""
     go = asyncio.Event()
 
     async def silent(request: bytes, context: Context) -> AsyncIterator[bytes]:
@@ -295,8 +290,7 @@ async def test_initial_metadata_of_streams_arrives_with_first_message(rig: Rig) 
     assert await second.trailing_metadata() == (("late", "2"),)
 
 
-async def test_initial_metadata_of_open_request_stream_is_available(rig: Rig) -> None:
-    """Before the caller has written anything, the handler may speak."""
+async def test_initial_metadata_arrives_before_the_first_request_is_written(rig: Rig) -> None:
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> bytes:
         await context.send_initial_metadata((("early", "1"),))
@@ -310,8 +304,8 @@ async def test_initial_metadata_of_open_request_stream_is_available(rig: Rig) ->
     assert await soon(call) == b"a"
 
 
-async def test_trailing_metadata_set_twice_is_the_last(rig: Rig) -> None:
-    """`set_trailing_metadata` replaces; `abort` replaces only if it brings some."""
+async def test_last_trailing_metadata_wins(rig: Rig) -> None:
+    """`abort` replaces the trailing metadata only if it is given some."""
 
     async def handler(request: bytes, context: Context) -> bytes:
         context.set_trailing_metadata((("first", "1"),))
@@ -326,12 +320,11 @@ async def test_trailing_metadata_set_twice_is_the_last(rig: Rig) -> None:
     call = method(b"")
     await soon(call)
     assert await call.trailing_metadata() == (("second", "2"),)
-    assert (await refusal(method(b"replace"))).trailing_metadata() == (("third", "3"),)
-    assert (await refusal(method(b"keep"))).trailing_metadata() == (("first", "1"),)
+    assert (await rpc_error(method(b"replace"))).trailing_metadata() == (("third", "3"),)
+    assert (await rpc_error(method(b"keep"))).trailing_metadata() == (("first", "1"),)
 
 
-async def test_metadata_of_trailers_only_answer_is_trailing(rig: Rig) -> None:
-    """A refusal before any message has no initial metadata, on whatever way it is asked for."""
+async def test_trailers_only_response_has_no_initial_metadata(rig: Rig) -> None:
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.abort(StatusCode.ABORTED, "", (("late", "1"),))

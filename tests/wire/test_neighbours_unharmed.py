@@ -1,4 +1,4 @@
-"""One call's misfortune is no other call's: what may end a call must leave its neighbours on the connection alone."""
+"""Tests that the failure of one call does not affect other calls on the same connection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.wire.pairs import (
     Context,
     Rig,
     path,
-    refusal,
+    rpc_error,
     soon,
     stream_unary,
     unary_stream,
@@ -31,21 +31,21 @@ StatusCode = grpc.StatusCode
 
 
 class Waiting:
-    """A handler that answers when it is told to."""
+    """A handler that blocks until the test sets `resume`."""
 
     def __init__(self) -> None:
         self.begun = asyncio.Semaphore(0)
-        self.go_on = asyncio.Event()
+        self.resume = asyncio.Event()
 
     async def handler(self, request: bytes, context: Context) -> bytes:
-        """Waits, and echoes."""
+        """Wait for `resume` and echo the request."""
         self.begun.release()
-        await self.go_on.wait()
+        await self.resume.wait()
         return request
 
 
 async def with_neighbour(rig: Rig, **methods: Any) -> tuple[grpc.aio.Channel, asyncio.Task[bytes], Waiting]:
-    """A channel with a call under way that must end well."""
+    """Open a channel and start a blocked call on it, which the test expects to succeed later."""
     waiting = Waiting()
     channel = await rig.open(Wait=unary_unary(waiting.handler), **methods)
     neighbour = asyncio.ensure_future(_await(channel.unary_unary(path("Wait"))(b"innocent")))
@@ -58,50 +58,48 @@ async def _await(call: Any) -> bytes:
     return answer
 
 
-async def test_error_of_seventy_kilobytes_fails_its_own_call_alone(
-    rig: Rig, caplog: pytest.LogCaptureFixture
-) -> None:
-    """An exception's text may be long; kvwire's server cuts it, so that the status arrives."""
+async def test_huge_error_message_fails_only_its_call(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+    """A kvwire server truncates the exception's text, so that the status still arrives."""
     caplog.set_level(logging.CRITICAL)
 
     async def verbose(request: bytes, context: Context) -> bytes:
         raise ValueError("x" * 70_000)
 
     channel, neighbour, waiting = await with_neighbour(rig, Verbose=unary_unary(verbose))
-    error = await refusal(channel.unary_unary(path("Verbose"))(b""))
+    error = await rpc_error(channel.unary_unary(path("Verbose"))(b""))
     expected = StatusCode.RESOURCE_EXHAUSTED if rig.pair.server.name == GRPCIO else StatusCode.UNKNOWN
     assert error.code() is expected
-    waiting.go_on.set()
+    waiting.resume.set()
     assert await soon(neighbour) == b"innocent"
 
 
-async def test_metadata_of_seventy_kilobytes_fails_its_own_call_alone(rig: Rig) -> None:
-    """Far above the limit is refused as a little above it is."""
+async def test_huge_metadata_fails_only_its_call(rig: Rig) -> None:
+    """Metadata far above the limit is rejected in the same way as metadata just above it."""
 
     async def echo(request: bytes, context: Context) -> bytes:
         return request
 
     channel, neighbour, waiting = await with_neighbour(rig, Echo=unary_unary(echo))
-    error = await refusal(channel.unary_unary(path("Echo"))(b"", metadata=(("big", "x" * 70_000),)))
+    error = await rpc_error(channel.unary_unary(path("Echo"))(b"", metadata=(("big", "x" * 70_000),)))
     assert error.code() is StatusCode.RESOURCE_EXHAUSTED
-    waiting.go_on.set()
+    waiting.resume.set()
     assert await soon(neighbour) == b"innocent"
 
 
 @pytest.mark.usefixtures("virtual_clock")
-async def test_deadlines_by_thousands_end_no_connection(rig: Rig) -> None:
-    """Callers whose time is over reset their calls: that is not an attack, however many there are."""
+async def test_thousands_of_expired_calls_do_not_close_the_connection(rig: Rig) -> None:
+    """Resets of expired calls do not count as a rapid reset attack."""
     channel, neighbour, waiting = await with_neighbour(rig)
     method = channel.unary_unary(path("Wait"))
     for _ in range(4):
         codes = await soon(asyncio.gather(*(method(b"", timeout=0.1).code() for _ in range(700))))
         assert set(codes) == {StatusCode.DEADLINE_EXCEEDED}
-    waiting.go_on.set()
+    waiting.resume.set()
     assert await soon(neighbour) == b"innocent"
 
 
-async def test_write_that_loses_against_the_end_harms_nobody(rig: Rig) -> None:
-    """A write that has not left when the end of the requests is said is refused, or sent before it; the connection goes on."""
+async def test_write_racing_with_done_writing_does_not_affect_other_calls(rig: Rig) -> None:
+    """The write either fails or is sent before the half-close."""
 
     async def count(requests: Any, context: Context) -> bytes:
         return b"%d" % len([request async for request in requests])
@@ -115,38 +113,37 @@ async def test_write_that_loses_against_the_end_harms_nobody(rig: Rig) -> None:
     assert await soon(call.code()) in (
         (StatusCode.OK, StatusCode.INTERNAL) if rig.pair.client.name == GRPCIO else (StatusCode.OK,)
     )
-    waiting.go_on.set()
+    waiting.resume.set()
     assert await soon(neighbour) == b"innocent"
 
 
 @pytest.mark.parametrize("details", [ValueError("boom"), 5, b"bytes"], ids=["error", "number", "bytes"])
-async def test_details_that_are_no_text_raise_in_the_handler(
+async def test_abort_with_non_string_details_fails_the_call(
     rig: Rig, details: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The caller gets an answer, and nothing of the call is left."""
     caplog.set_level(logging.CRITICAL)
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.abort(StatusCode.INTERNAL, details)
 
-    error = await refusal((await rig.unary_unary(handler))(b""))
+    error = await rpc_error((await rig.unary_unary(handler))(b""))
     assert error.code() in (StatusCode.UNKNOWN, StatusCode.INTERNAL)
 
 
 @pytest.mark.parametrize("host", ["foo..bar:80", "a" * 64 + ".example:80"])
-async def test_name_that_is_none_fails_calls_at_once(host: str) -> None:
-    """A target that no resolver takes is unreachable, not being connected to for ever."""
+async def test_invalid_host_name_fails_calls_immediately(host: str) -> None:
+    """The channel must not stay in CONNECTING when the resolver rejects the name."""
     channel = kvwire.insecure_channel(host)
     try:
-        assert (await refusal(channel.unary_unary(path("Echo"))(b""))).code() is StatusCode.UNAVAILABLE
+        assert (await rpc_error(channel.unary_unary(path("Echo"))(b""))).code() is StatusCode.UNAVAILABLE
         assert channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
     finally:
         await channel.close()
 
 
 @pytest.mark.parametrize("is_secure", [False, True], ids=["tcp", "tls"])
-async def test_answers_by_hundreds_arrive_before_a_server_is_gone(is_secure: bool) -> None:
-    """What came in one read is looked at in turns: also when the connection ends behind it."""
+async def test_responses_received_just_before_close_are_all_delivered(is_secure: bool) -> None:
+    """The client processes a large read over several loop iterations, even if the connection closes."""
     waiting = Waiting()
     authority = Authority()
     server = kvwire.server()
@@ -167,7 +164,7 @@ async def test_answers_by_hundreds_arrive_before_a_server_is_gone(is_secure: boo
             await soon(waiting.begun.acquire())
         stopping = asyncio.ensure_future(server.stop(FOREVER_S))
         await asyncio.sleep(0)
-        waiting.go_on.set()
+        waiting.resume.set()
         assert await soon(asyncio.gather(*(_await(call) for call in calls))) == [b"x" * 2_000] * 200
         await soon(stopping)
     finally:
@@ -175,8 +172,8 @@ async def test_answers_by_hundreds_arrive_before_a_server_is_gone(is_secure: boo
         await server.stop(None)
 
 
-async def test_writes_of_two_tasks_to_one_caller_both_leave() -> None:
-    """Whoever waits for a window is told, not only the last who began to."""
+async def test_concurrent_blocked_writes_on_one_stream_both_complete() -> None:
+    """An opening window must wake every blocked writer, not only the last one."""
     server = kvwire.server()
 
     async def twice(request: bytes, context: Context) -> None:
@@ -196,8 +193,7 @@ async def test_writes_of_two_tasks_to_one_caller_both_leave() -> None:
         await server.stop(None)
 
 
-async def test_close_that_is_given_up_is_finished_by_the_next() -> None:
-    """A caller who does not wait for the grace leaves no call and no socket behind."""
+async def test_second_close_completes_a_cancelled_graceful_close() -> None:
     waiting = Waiting()
     server = kvwire.server()
     server.add_registered_method_handlers("wire.test.Service", {"Wait": unary_unary(waiting.handler)})
@@ -216,8 +212,8 @@ async def test_close_that_is_given_up_is_finished_by_the_next() -> None:
         await server.stop(None)
 
 
-async def test_answer_that_cannot_leave_in_time_is_reset() -> None:
-    """A caller that opens no window learns of the deadline by RST_STREAM."""
+async def test_server_resets_stream_whose_response_is_blocked_at_deadline() -> None:
+    """The client keeps its window closed, so the trailers cannot be sent."""
     server = kvwire.server()
 
     async def answer(request: bytes, context: Context) -> bytes:

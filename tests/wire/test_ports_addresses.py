@@ -1,4 +1,4 @@
-"""Where servers listen: addresses of all kinds, ports that are taken, sockets that are left behind."""
+"""Tests of listen addresses: IPv4, IPv6, Unix sockets, ports in use and invalid addresses."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from tests.wire.pairs import (
     Rig,
     Wire,
     path,
-    refusal,
+    rpc_error,
     service,
     soon,
     unary_unary,
 )
 
-ALONE = [("grpc.so_reuseport", 0)]
+NO_REUSEPORT = [("grpc.so_reuseport", 0)]
 
 
 async def peer(request: bytes, context: Context) -> bytes:
-    """Who calls, as the server sees it."""
+    """Return the client's address as the server sees it."""
     return context.peer().encode()
 
 
 METHODS = service(Peer=unary_unary(peer))
 
 
-async def seen(rig: Rig, target: str) -> str:
-    """How a server sees who calls a target."""
+async def peer_seen_by(rig: Rig, target: str) -> str:
+    """Call `target` and return the client's address as the server sees it."""
     return (await soon(rig.connect(target).unary_unary(path("Peer"))(b"", timeout=FOREVER_S))).decode()
 
 
 def has_ipv6() -> bool:
-    """Whether this machine has an IPv6 loopback."""
+    """Return whether this machine has an IPv6 loopback address."""
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -53,31 +53,30 @@ def has_ipv6() -> bool:
 LOOPBACKS = [("ipv4", HOST), ("ipv6", "[::1]")] if has_ipv6() else [("ipv4", HOST)]
 
 
-async def test_port_0_is_a_free_one(rig: Rig) -> None:
-    """Each time another; callers have an address and a port of their own."""
+async def test_port_0_binds_a_free_port(rig: Rig) -> None:
     first, second = [await rig.serve(METHODS, address=f"{HOST}:0") for _ in range(2)]
     assert 0 < first.port != second.port > 0
     for served in (first, second):
-        assert (await seen(rig, served.target)).startswith(f"ipv4:{HOST}:")
+        assert (await peer_seen_by(rig, served.target)).startswith(f"ipv4:{HOST}:")
 
 
 @pytest.mark.parametrize(("family", "host"), LOOPBACKS)
-async def test_port_of_each_loopback_serves_its_address_family(rig: Rig, family: str, host: str) -> None:
-    """The client names the address with and without its scheme."""
+async def test_server_listens_on_ipv4_and_ipv6_loopback(rig: Rig, family: str, host: str) -> None:
+    """The client's target works with and without a scheme."""
     served = await rig.serve(METHODS, address=f"{host}:0")
     for target in (f"{host}:{served.port}", f"{family}:{host}:{served.port}"):
-        assert (await seen(rig, target)).startswith(f"{family}:{quote(host, ':')}:")
+        assert (await peer_seen_by(rig, target)).startswith(f"{family}:{quote(host, ':')}:")
 
 
-async def test_server_of_several_ports_serves_them_all(rig: Rig, tmp_path: Path) -> None:
-    """TCP twice, and a unix socket; all closed by one stop()."""
+async def test_server_listens_on_several_addresses(rig: Rig, tmp_path: Path) -> None:
+    """One `stop()` closes all listeners."""
     server = rig.pair.server.server(handlers=[METHODS])
     ports = [server.add_insecure_port(f"{HOST}:0") for _ in range(2)]
     server.add_insecure_port(f"unix:{tmp_path}/socket")
     await server.start()
     try:
         for target in (*(f"{HOST}:{port}" for port in ports), f"unix:{tmp_path}/socket"):
-            assert await seen(rig, target)
+            assert await peer_seen_by(rig, target)
     finally:
         await soon(server.stop(None))
     for port in ports:
@@ -86,36 +85,35 @@ async def test_server_of_several_ports_serves_them_all(rig: Rig, tmp_path: Path)
 
 
 @pytest.mark.parametrize("form", ["unix:{}", "unix://{}"])
-async def test_unix_socket_is_there_until_the_server_stops(rig: Rig, tmp_path: Path, form: str) -> None:
-    """unix:/path and unix:///path; the port is 1, the caller has no name, and afterwards there is no file."""
+async def test_unix_socket_file_exists_until_the_server_stops(rig: Rig, tmp_path: Path, form: str) -> None:
+    """`add_insecure_port` returns 1 for a Unix socket."""
     where = tmp_path / "socket"
     server = rig.pair.server.server(handlers=[METHODS])
     assert server.add_insecure_port(form.format(where)) == 1
     await server.start()
     try:
         assert stat.S_ISSOCK(where.stat().st_mode)
-        assert (await seen(rig, f"unix:{where}")).startswith("unix:")
-        assert (await seen(rig, f"unix://{where}")).startswith("unix:")
+        assert (await peer_seen_by(rig, f"unix:{where}")).startswith("unix:")
+        assert (await peer_seen_by(rig, f"unix://{where}")).startswith("unix:")
     finally:
         await soon(server.stop(None))
     assert not where.exists()
     assert (
-        await refusal(rig.connect(f"unix:{where}").unary_unary(path("Peer"))(b""))
+        await rpc_error(rig.connect(f"unix:{where}").unary_unary(path("Peer"))(b""))
     ).code() is grpc.StatusCode.UNAVAILABLE
 
 
-async def test_unix_socket_that_was_left_behind_is_replaced(rig: Rig, tmp_path: Path) -> None:
-    """Whoever was killed leaves its file, at which nobody listens."""
+async def test_stale_unix_socket_file_is_replaced(rig: Rig, tmp_path: Path) -> None:
+    """A killed process leaves its socket file behind."""
     where = tmp_path / "socket"
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(where))
         dead.listen()
     await rig.serve(METHODS, address=f"unix:{where}")
-    assert await seen(rig, f"unix:{where}")
+    assert await peer_seen_by(rig, f"unix:{where}")
 
 
-async def test_unix_path_that_is_a_file_is_left_alone(server_wire: Wire, tmp_path: Path) -> None:
-    """What is not a socket is nobody's to delete."""
+async def test_regular_file_at_unix_socket_path_is_not_deleted(server_wire: Wire, tmp_path: Path) -> None:
     where = tmp_path / "precious"
     where.write_text("data")
     with pytest.raises(RuntimeError):
@@ -123,22 +121,22 @@ async def test_unix_path_that_is_a_file_is_left_alone(server_wire: Wire, tmp_pat
     assert where.read_text() == "data"
 
 
-async def test_port_that_is_taken_is_an_error(server_wire: Wire) -> None:
-    """RuntimeError with the address in its words, as soon as it is asked for."""
-    first = server_wire.server(options=ALONE)
+async def test_port_in_use_raises_runtime_error(server_wire: Wire) -> None:
+    """The error names the address."""
+    first = server_wire.server(options=NO_REUSEPORT)
     port = first.add_insecure_port(f"{HOST}:0")
     await first.start()
     try:
         with pytest.raises(RuntimeError, match=f"{HOST}:{port}"):
-            server_wire.server(options=ALONE).add_insecure_port(f"{HOST}:{port}")
+            server_wire.server(options=NO_REUSEPORT).add_insecure_port(f"{HOST}:{port}")
         with pytest.raises(RuntimeError):
             server_wire.server().add_insecure_port(f"{HOST}:{port}")
     finally:
         await soon(first.stop(None))
 
 
-async def test_port_that_is_shared_is_none(server_wire: Wire) -> None:
-    """With so_reuseport, the default, several servers may have one port: processes may share the load of it."""
+async def test_servers_share_a_port_by_default(server_wire: Wire) -> None:
+    """`grpc.so_reuseport` is on by default, so that processes can share the load."""
     first = server_wire.server(handlers=[METHODS])
     second = server_wire.server(handlers=[METHODS])
     port = first.add_insecure_port(f"{HOST}:0")
@@ -151,10 +149,10 @@ async def test_port_that_is_shared_is_none(server_wire: Wire) -> None:
 
 @pytest.mark.parametrize("grace", [None, 1])
 async def test_port_is_free_as_soon_as_the_server_has_stopped(rig: Rig, grace: float | None) -> None:
-    """Also for one that shares it with nobody, with a caller that is still connected."""
+    """This holds without `grpc.so_reuseport` and with a client still connected."""
     port = 0
     for _ in range(3):
-        server = rig.pair.server.server(handlers=[METHODS], options=ALONE)
+        server = rig.pair.server.server(handlers=[METHODS], options=NO_REUSEPORT)
         port = server.add_insecure_port(f"{HOST}:{port}")
         await server.start()
         try:
@@ -164,12 +162,12 @@ async def test_port_is_free_as_soon_as_the_server_has_stopped(rig: Rig, grace: f
             await soon(server.stop(grace))
 
 
-async def test_port_of_a_server_that_never_started_is_free_again(server_wire: Wire) -> None:
-    """stop() closes what add_insecure_port() bound. (grpcio keeps it for as long as the process lives.)"""
-    server = server_wire.server(options=ALONE)
+async def test_stop_releases_port_of_server_that_never_started(server_wire: Wire) -> None:
+    """grpcio keeps the port until the process exits."""
+    server = server_wire.server(options=NO_REUSEPORT)
     port = server.add_insecure_port(f"{HOST}:0")
     await soon(server.stop(None))
-    other = server_wire.server(options=ALONE)
+    other = server_wire.server(options=NO_REUSEPORT)
     if server_wire.name == GRPCIO:
         with pytest.raises(RuntimeError):
             other.add_insecure_port(f"{HOST}:{port}")
@@ -178,14 +176,14 @@ async def test_port_of_a_server_that_never_started_is_free_again(server_wire: Wi
     await soon(other.stop(None))
 
 
-TAKEN_BY_GRPCIO = ["127.0.0.1:99999", "unix:"]
-"""It computes modulo 65,536, and makes a name up."""
+ACCEPTED_BY_GRPCIO = ["127.0.0.1:99999", "unix:"]
+"""Invalid addresses that grpcio accepts: it takes the port modulo 65,536 and invents a socket name."""
 
 
 @pytest.mark.parametrize(
     "address",
     [
-        *TAKEN_BY_GRPCIO,
+        *ACCEPTED_BY_GRPCIO,
         "256.1.1.1:0",
         "127.0.0.1:no",
         "unix:/no/such/directory/socket",
@@ -193,18 +191,20 @@ TAKEN_BY_GRPCIO = ["127.0.0.1:99999", "unix:"]
         "198.51.100.1:0",
     ],
 )
-async def test_address_that_is_none_is_an_error(server_wire: Wire, address: str) -> None:
-    """RuntimeError, whatever is wrong with it; the server is as good as before."""
+async def test_invalid_address_raises_runtime_error(server_wire: Wire, address: str) -> None:
+    """The server can still bind another address afterwards."""
     server = server_wire.server(handlers=[METHODS])
-    if server_wire.name != GRPCIO or address not in TAKEN_BY_GRPCIO:
+    if server_wire.name != GRPCIO or address not in ACCEPTED_BY_GRPCIO:
         with pytest.raises(RuntimeError):
             server.add_insecure_port(address)
     assert server.add_insecure_port(f"{HOST}:0") > 0
     await soon(server.stop(None))
 
 
-async def test_name_of_a_host_is_an_address(rig: Rig) -> None:
-    """localhost:0 serves on whatever the name stands for, under one port."""
+async def test_server_listens_on_host_name(rig: Rig) -> None:
+    """The server binds the addresses of the name to one port."""
     served = await rig.serve(METHODS, address="localhost:0")
-    assert (await seen(rig, f"localhost:{served.port}")).startswith(("ipv4:127.0.0.1:", "ipv6:%5B::1%5D:"))
-    assert (await seen(rig, served.target)).startswith("ipv4:127.0.0.1:")
+    assert (await peer_seen_by(rig, f"localhost:{served.port}")).startswith(
+        ("ipv4:127.0.0.1:", "ipv6:%5B::1%5D:")
+    )
+    assert (await peer_seen_by(rig, served.target)).startswith("ipv4:127.0.0.1:")

@@ -1,4 +1,4 @@
-"""Who comes to a port without speaking gRPC: load balancers' probes, browsers, TLS; and when no more connections can be had."""
+"""Tests of peers that do not speak gRPC, and of a server that runs out of file descriptors."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import kvwire
 from kvwire.server import listener, throttled_log
 from tests.wire import frames as h2
 from tests.wire.clock import eventually, takes
-from tests.wire.pairs import WIRES, Context, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import WIRES, Context, path, rpc_error, service, soon, unary_unary
 from tests.wire.serving import served
 
 KVWIRE = WIRES[-1]
@@ -24,7 +24,6 @@ TLS_HELLO = b"\x16\x03\x01\x00\xa5\x01\x00\x00\xa1\x03\x03" + bytes(160)
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Echoes a message."""
     return request
 
 
@@ -36,8 +35,8 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
     return [record for record in caplog.records if record.name.startswith("kvwire")]
 
 
-async def said_to(address: str, sent: bytes) -> bytes:
-    """All that a server says to somebody who sends this and nothing more."""
+async def exchange(address: str, sent: bytes) -> bytes:
+    """Send `sent`, half-close, and return everything that the server responds."""
     reader, writer = await asyncio.open_connection(*address.split(":"))
     try:
         writer.write(sent)
@@ -58,13 +57,13 @@ async def said_to(address: str, sent: bytes) -> bytes:
         b"",
     ],
 )
-async def test_stranger_is_answered_in_http1_and_leaves_no_line_in_the_log(
+async def test_non_grpc_client_gets_http1_error_and_is_not_logged(
     sent: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """People read why, TLS clients say that this is not TLS; who says nothing, or may yet speak HTTP/2, hears nothing."""
+    """A client that sends nothing, or only a prefix of the HTTP/2 preface, gets no response."""
     caplog.set_level(logging.INFO)
     async with served(KVWIRE, METHODS) as address:
-        answer = await said_to(address, sent)
+        answer = await exchange(address, sent)
     if h2.PREFACE.startswith(sent):
         assert answer == b""
     else:
@@ -78,8 +77,8 @@ async def test_stranger_is_answered_in_http1_and_leaves_no_line_in_the_log(
 @pytest.mark.parametrize(
     "answer", [b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", b"\x15\x03\x01\x00\x02\x02\x46"]
 )
-async def test_client_of_a_server_that_speaks_something_else_is_told_so(answer: bytes) -> None:
-    """The port of some web page, or of a server that wants TLS: "connection reset" would send people to look at the network."""
+async def test_client_reports_server_that_does_not_speak_grpc(answer: bytes) -> None:
+    """For a web server or a TLS port, "connection reset" would wrongly point to the network."""
 
     async def answers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
@@ -89,26 +88,25 @@ async def test_client_of_a_server_that_speaks_something_else_is_told_so(answer: 
     async with await asyncio.start_server(answers, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         async with kvwire.insecure_channel(f"127.0.0.1:{port}") as channel:
-            error = await refusal(channel.unary_unary(path("Echo"))(b""))
+            error = await rpc_error(channel.unary_unary(path("Echo"))(b""))
     assert "the server is not a gRPC server, or it expects TLS" in (error.details() or "")
 
 
-async def test_peers_that_break_the_protocol_make_one_warning_a_minute(
+async def test_protocol_violations_log_one_warning_per_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Whoever can connect cannot fill the disk; the others are there for whoever asks for debug lines."""
+    """A peer must not be able to fill the disk. The other violations are logged at debug level."""
     caplog.set_level(logging.INFO)
     async with served(KVWIRE, METHODS) as address:
         for _ in range(5):
-            await said_to(address, h2.PREFACE + h2.data(0, b"nonsense"))
+            await exchange(address, h2.PREFACE + h2.data(0, b"nonsense"))
     (record,) = logged(caplog)
     assert "closed the connection from ipv4:127.0.0.1:" in record.getMessage()
 
 
-def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(
+def test_throttled_log_reports_number_of_suppressed_warnings(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A line a minute, and none is lost without a word."""
     caplog.set_level(logging.INFO)
     log = throttled_log.ThrottledLog()
     for now in (0.0, 1.0, 59.0, 60.0, 61.0, 500.0):
@@ -121,19 +119,19 @@ def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(
 
 
 @contextlib.contextmanager
-def descriptors(most: int | None = None) -> Iterator[None]:
-    """This process gets no file descriptor from this number on (None: behind its last one); those that it has stay good."""
-    most = max(map(int, os.listdir("/proc/self/fd"))) + 1 if most is None else most
+def descriptor_limit(limit: int | None = None) -> Iterator[None]:
+    """Lower the file descriptor limit to `limit`, or to just above the highest open descriptor."""
+    limit = max(map(int, os.listdir("/proc/self/fd"))) + 1 if limit is None else limit
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     try:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def take_all(held: contextlib.ExitStack) -> None:
-    """Takes the descriptors that are left."""
+def exhaust_descriptors(held: contextlib.ExitStack) -> None:
+    """Allocate all remaining file descriptors."""
     with contextlib.suppress(OSError):
         while True:
             held.callback(os.close, os.dup(0))
@@ -141,7 +139,7 @@ def take_all(held: contextlib.ExitStack) -> None:
 
 @contextlib.contextmanager
 def clients(count: int) -> Iterator[list[socket.socket]]:
-    """Sockets, made while there are descriptors."""
+    """Create client sockets while file descriptors are still available."""
     with contextlib.ExitStack() as stack:
         made = [stack.enter_context(socket.socket()) for _ in range(count)]
         for sock in made:
@@ -149,27 +147,27 @@ def clients(count: int) -> Iterator[list[socket.socket]]:
         yield made
 
 
-async def heard(sock: socket.socket) -> bytes:
-    """What the server says first; b"" when it hangs up."""
+async def first_bytes(sock: socket.socket) -> bytes:
+    """Return the first bytes from the server, or b"" if it closes the connection."""
     with contextlib.suppress(ConnectionResetError):
         return await soon(asyncio.get_running_loop().sock_recv(sock, 1000))
     return b""
 
 
-async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(
+async def test_server_out_of_descriptors_closes_new_connections_and_keeps_serving(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """They may go to another server at once; connections that exist notice nothing; one line says what is missing."""
+    """New clients can fail over immediately, and the server logs one warning."""
     loop = asyncio.get_running_loop()
     async with served(KVWIRE, METHODS) as address, kvwire.insecure_channel(address) as channel:
         call = channel.unary_unary(path("Echo"))
-        place = address.split(":")
+        host_port = address.split(":")
         assert await soon(call(b"before")) == b"before"
-        with clients(5) as newcomers, descriptors(), contextlib.ExitStack() as held:
-            for newcomer in newcomers:
-                take_all(held)  # Others of this process may have given some back.
-                await soon(loop.sock_connect(newcomer, (place[0], int(place[1]))))
-                assert await heard(newcomer) == b""
+        with clients(5) as sockets, descriptor_limit(), contextlib.ExitStack() as held:
+            for new_client in sockets:
+                exhaust_descriptors(held)  # Other code may have released descriptors meanwhile.
+                await soon(loop.sock_connect(new_client, (host_port[0], int(host_port[1]))))
+                assert await first_bytes(new_client) == b""
             assert await soon(call(b"meanwhile")) == b"meanwhile"
         async with kvwire.insecure_channel(address) as another:
             assert await soon(another.unary_unary(path("Echo"))(b"after")) == b"after"
@@ -177,16 +175,16 @@ async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(
     assert record.getMessage().startswith("cannot accept new connections: Too many open files")
 
 
-async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(
+async def test_server_pauses_accepting_when_it_cannot_accept_and_close(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Without spinning: each attempt is a debug line, and there are as many as pauses."""
+    """The server must not spin: it makes one attempt and logs one line per pause."""
     caplog.set_level(logging.DEBUG, "kvwire.server.throttled_log")
     loop = asyncio.get_running_loop()
     async with served(KVWIRE, METHODS) as address:
-        with clients(1) as (newcomer,):
-            with descriptors(3), takes(2 * listener.PAUSE_SECONDS):
-                await soon(loop.sock_connect(newcomer, (address.split(":")[0], int(address.split(":")[1]))))
+        with clients(1) as (new_client,):
+            with descriptor_limit(3), takes(2 * listener.PAUSE_SECONDS):
+                await soon(loop.sock_connect(new_client, (address.split(":")[0], int(address.split(":")[1]))))
                 await eventually(lambda: len(logged(caplog)) >= 3)
-            await loop.sock_sendall(newcomer, h2.PREFACE + h2.settings())
-            assert await heard(newcomer)
+            await loop.sock_sendall(new_client, h2.PREFACE + h2.settings())
+            assert await first_bytes(new_client)

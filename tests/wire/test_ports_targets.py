@@ -1,4 +1,4 @@
-"""What channels call their servers by: names and addresses in all of gRPC's forms, and what servers are told of that."""
+"""Tests of gRPC's target syntax and of the `:authority` that a channel derives from its target."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, message, response, trailers
-from tests.wire.pairs import FOREVER_S, GRPCIO, Wire, path, refusal, soon
+from tests.wire.pairs import FOREVER_S, GRPCIO, Wire, path, rpc_error, soon
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 async def authority_of(wire: Wire, target: str, options: list[tuple[str, Any]] | None = None) -> str:
-    """`:authority` of a call to a raw server; its port is 7 there."""
+    """Call a raw server and return the `:authority` it receives. "PORT" stands for the server's port."""
     async with raw.listen() as listener:
         channel = wire.insecure_channel(target.replace("PORT", str(listener.port)), options=options)
         try:
@@ -50,12 +50,11 @@ async def authority_of(wire: Wire, target: str, options: list[tuple[str, Any]] |
     ],
 )
 async def test_target_in_any_form_reaches_its_server(client_wire: Wire, target: str, authority: str) -> None:
-    """The server is told the name without the scheme."""
+    """The authority is the target without its scheme."""
     assert await authority_of(client_wire, target) == authority
 
 
-async def test_target_may_be_called_by_another_name(client_wire: Wire) -> None:
-    """grpc.default_authority: what the server is told, wherever it is."""
+async def test_default_authority_option_overrides_the_target(client_wire: Wire) -> None:
     assert (
         await authority_of(client_wire, "127.0.0.1:PORT", [("grpc.default_authority", "store.test:1")])
         == "store.test:1"
@@ -63,10 +62,10 @@ async def test_target_may_be_called_by_another_name(client_wire: Wire) -> None:
 
 
 @pytest.mark.parametrize("form", ["unix:{}", "unix://{}"])
-async def test_target_of_a_unix_socket_is_called_localhost(
+async def test_unix_socket_target_has_authority_localhost(
     client_wire: Wire, tmp_path: Path, form: str
 ) -> None:
-    """A path is not a name that a server could be told. (grpcio tells it.)"""
+    """A path is not a valid authority, although grpcio sends it as one."""
     arrived: asyncio.Future[raw.Peer] = asyncio.get_running_loop().create_future()
 
     async def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -83,8 +82,8 @@ async def test_target_of_a_unix_socket_is_called_localhost(
             peer = await soon(arrived)
             await peer.send(h2.settings())
             request = await peer.take(h2.HEADERS)
-            told = dict(request.fields or ())[":authority"]
-            assert told == (quote(str(where)[1:], "") if client_wire.name == GRPCIO else "localhost")
+            received = dict(request.fields or ())[":authority"]
+            assert received == (quote(str(where)[1:], "") if client_wire.name == GRPCIO else "localhost")
             await peer.take(lambda frame: frame.ends_stream)
             await peer.send(
                 response(request.stream), data(request.stream, message()), trailers(request.stream)
@@ -100,10 +99,10 @@ LOCALHOST = {str(found[4][0]) for found in socket.getaddrinfo("localhost", None)
 
 @pytest.mark.parametrize("target", ["localhost:PORT", "dns:///localhost:PORT"])
 @pytest.mark.parametrize("host", sorted(LOCALHOST))
-async def test_target_with_several_addresses_finds_the_one_that_is_served(
+async def test_target_with_several_addresses_connects_to_the_listening_one(
     client_wire: Wire, target: str, host: str
 ) -> None:
-    """localhost may be ::1 and 127.0.0.1: the one that is not served costs nothing but the attempt."""
+    """localhost may resolve to both ::1 and 127.0.0.1."""
     server = client_wire.server()
     port = server.add_insecure_port(f"[{host}]:0" if ":" in host else f"{host}:0")
     await server.start()
@@ -120,12 +119,12 @@ async def test_target_with_several_addresses_finds_the_one_that_is_served(
     "target",
     ["no-such-host.invalid:1", "dns:///no-such-host.invalid:1", "unix:/no/such/socket", "127.0.0.1:1"],
 )
-async def test_target_that_is_nowhere_is_unavailable(client_wire: Wire, target: str) -> None:
-    """At once; a call that waits meets its deadline."""
+async def test_unreachable_target_is_unavailable(client_wire: Wire, target: str) -> None:
+    """With `wait_for_ready`, the call instead ends at its deadline."""
     channel = client_wire.insecure_channel(target)
     try:
         call = channel.unary_unary(path("Method"))
-        assert (await refusal(call(b"q", timeout=FOREVER_S))).code() is UNAVAILABLE
+        assert (await rpc_error(call(b"q", timeout=FOREVER_S))).code() is UNAVAILABLE
         waiting = call(b"q", timeout=0.2, wait_for_ready=True)
         assert await soon(waiting.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
     finally:

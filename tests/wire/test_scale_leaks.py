@@ -1,4 +1,4 @@
-"""Calls by the thousands leave nothing behind, however they end: no objects, no memory.
+"""Tests that thousands of calls leak neither objects nor memory, however the calls end.
 
 `benchmarks/wire.py --million` measures the resident memory after a million calls.
 """
@@ -39,8 +39,8 @@ AT_ONCE = 50
 GROWTH_BYTES_PER_CALL_MAX = 32
 
 
-class Fates:
-    """One handler for each way in which a call may end, and the calls."""
+class Outcomes:
+    """One handler for each way in which a call can end."""
 
     def __init__(self) -> None:
         self.waiting = 0
@@ -76,7 +76,7 @@ class Fates:
             yield item
 
     async def open(self, rig: Rig) -> list[Callable[[], Awaitable[Any]]]:
-        """What makes one call of each fate."""
+        """Serve the handlers, and return one function per outcome that makes such a call."""
         channel = await rig.open(
             Echo=unary_unary(self.echo),
             Fail=unary_unary(self.fail),
@@ -104,7 +104,7 @@ class Fates:
                 break
             call.cancel()
 
-        async def given_up() -> None:
+        async def cancelled() -> None:
             key = b"%d" % next(numbered)
             begun = self.begun[key] = asyncio.Event()
             call = hang(key)
@@ -125,7 +125,7 @@ class Fates:
             lambda: echo(bytes(100_000), metadata=(("key", "value"),)),
             lambda: fail(b"x").code(),
             lambda: wait(b"x", timeout=0.02).code(),
-            given_up,
+            cancelled,
             lambda: all_of(numbers(b"x")),
             lambda: some_of(numbers(b"x")),
             lambda: count(iter([b"x", b"y"])),
@@ -134,7 +134,7 @@ class Fates:
 
 
 def objects() -> collections.Counter[type]:
-    """What lives, of gRPC's implementations and of asyncio, by type; but for timers, which asyncio keeps when cancelled."""
+    """Count the live gRPC and asyncio objects by type, except timers, which asyncio keeps if cancelled."""
     gc.collect()
     counts = collections.Counter(map(type, gc.get_objects()))
     return collections.Counter(
@@ -148,24 +148,24 @@ def objects() -> collections.Counter[type]:
 
 
 @pytest.mark.slow
-async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
-    """Answered, failed, late, cancelled, half read: when it is over nothing of it is left, at either side."""
-    fates = Fates()
-    makers = await fates.open(rig)
+async def test_calls_leak_no_objects_however_they_end(rig: Rig) -> None:
+    """The calls succeed, fail, expire, are cancelled or are only partly read."""
+    outcomes = Outcomes()
+    makers = await outcomes.open(rig)
 
     async def round_of_all() -> None:
         await soon(asyncio.gather(*(make() for make in makers * 10)))
-        await eventually(lambda: not fates.waiting)
+        await eventually(lambda: not outcomes.waiting)
 
     await round_of_all()
     before = objects()
     for _ in range(5):
         await round_of_all()
     loop = asyncio.get_running_loop()
-    give_up_at = loop.time() + guard_s()
+    deadline = loop.time() + guard_s()
     while grown := {kind: more for kind, more in (objects() - before).items() if more > 20}:
-        assert loop.time() < give_up_at, grown
-        await asyncio.sleep(0.5)  # Each side ends a call in its own time.
+        assert loop.time() < deadline, grown
+        await asyncio.sleep(0.5)  # The two sides may release a call at different times.
 
 
 @pytest.fixture
@@ -178,7 +178,7 @@ def _no_garbage_collector() -> Iterator[None]:
 @pytest.mark.usefixtures("virtual_clock", "_no_garbage_collector")
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_ended_call_is_freed_without_the_garbage_collector(rig: Rig, is_answered: bool) -> None:
-    """A reference cycle per call would keep each call and its task until a collection, which fragments a node's heap."""
+    """A reference cycle would keep each call and its task until a collection, which fragments the heap."""
     contexts: list[weakref.ref[Context]] = []
 
     async def echo(request: bytes, context: Context) -> bytes:
@@ -214,9 +214,9 @@ async def test_closed_connection_frees_its_tls_state_without_the_garbage_collect
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("virtual_clock")
-async def test_calls_by_the_thousands_do_not_grow(rig: Rig) -> None:
+async def test_thousands_of_calls_do_not_grow_memory(rig: Rig) -> None:
     """After a warm-up, further calls leave no memory allocated in the client or in the server."""
-    echo = await rig.unary_unary(Fates().echo)
+    echo = await rig.unary_unary(Outcomes().echo)
 
     async def allocated_after(calls: int) -> int:
         for _ in range(calls // AT_ONCE):

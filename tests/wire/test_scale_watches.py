@@ -1,4 +1,4 @@
-"""Many streams and many connections at once, and readers who stall: nobody else is slowed down, and little is kept."""
+"""Tests with many streams, many connections and stalled readers."""
 
 from __future__ import annotations
 
@@ -15,70 +15,69 @@ from tests.wire import raw
 from tests.wire.clock import eventually, takes
 from tests.wire.frames import data, message, request, window_update
 from tests.wire.pairs import GRPCIO, Rig, Wire, collect, path, soon
-from tests.wire.pubsub_service import Board, posted
+from tests.wire.pubsub_service import PubSubService, pubsub_process
 from tests.wire.serving import served
 
 WATCHES = 500
-NOTICES = [b"notice %d" % number for number in range(5)] + [b"END"]
+PUBLISHED = [b"notice %d" % number for number in range(5)] + [b"END"]
 CONNECTIONS = {"grpcio": 500, "kvwire": 2_000}
 CONNECTION_KIB_MAX = {"grpcio": 64, "kvwire": 32}
-"""What an idle connection may cost a server."""
+"""The memory that an idle connection may cost a server, in KiB."""
 MIB = 1 << 20
 
 
 @pytest.mark.slow
-async def test_watches_by_the_hundreds_get_every_notice_in_order(rig: Rig) -> None:
-    """500 streams of one channel; unary calls go on beside them; when the streams end nothing of them is left."""
-    board = Board()
-    channel = rig.connect(await rig.serve(board.handler()))
+async def test_hundreds_of_watches_receive_every_message_in_order(rig: Rig) -> None:
+    """Unary calls on the same channel keep working, and all handlers end with their streams."""
+    pubsub = PubSubService()
+    channel = rig.connect(await rig.serve(pubsub.handler()))
     echo = channel.unary_unary(path("Echo"))
     publish = channel.unary_unary(path("Publish"))
     watches = [aiter(channel.unary_stream(path("Watch"))(b"")) for _ in range(WATCHES)]
     firsts = await soon(asyncio.gather(*map(anext, watches)))
-    assert (firsts, board.watching) == ([b""] * WATCHES, WATCHES)
+    assert (firsts, pubsub.watching) == ([b""] * WATCHES, WATCHES)
     reading = asyncio.gather(*map(collect, watches))
-    for notice in NOTICES:
-        await soon(publish(notice))
+    for published in PUBLISHED:
+        await soon(publish(published))
         assert await soon(echo(b"beside")) == b"beside"
-    assert await soon(reading) == [NOTICES] * WATCHES
-    await eventually(lambda: not board.watching)
+    assert await soon(reading) == [PUBLISHED] * WATCHES
+    await eventually(lambda: not pubsub.watching)
 
 
 @contextlib.asynccontextmanager
-async def stalled(address: str, way: str) -> AsyncIterator[raw.Peer]:
-    """A watch of a reader that takes no notice any more: its stream's window is shut, or its whole socket."""
-    window = h2.WINDOW if way == "window" else 256 * MIB
+async def stalled(address: str, stall: str) -> AsyncIterator[raw.Peer]:
+    """Open a watch whose client stops consuming, by exhausting its window or by not reading its socket."""
+    window = h2.WINDOW if stall == "window" else 256 * MIB
     async with raw.connect(address, settings={h2.INITIAL_WINDOW_SIZE: window}) as peer:
         peer.refills = False
         await peer.send(window_update(0, 1024 * MIB), request(1, path("Watch")), data(1, message(), end=True))
         await peer.take(h2.DATA, 1)
-        if way == "socket":
+        if stall == "socket":
             await peer.stop_reading()
         yield peer
 
 
 def received(peer: raw.Peer) -> int:
-    """Octets of DATA on the stalled stream."""
+    """Return the number of DATA bytes received on the stalled stream."""
     return sum(len(frame.payload) for frame in peer.seen if frame.type == h2.DATA and frame.stream == 1)
 
 
-@pytest.mark.parametrize("way", ["window", "socket"])
-async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: str) -> None:
-    """Others get every notice, and unary calls are served, on a stalled stream's own connection as well."""
-    board = Board()
-    async with served(server_wire, board.handler()) as address, stalled(address, way) as peer:
+@pytest.mark.parametrize("stall", ["window", "socket"])
+async def test_stalled_watcher_does_not_slow_down_others(server_wire: Wire, stall: str) -> None:
+    pubsub = PubSubService()
+    async with served(server_wire, pubsub.handler()) as address, stalled(address, stall) as peer:
         channel = server_wire.insecure_channel(address)
         try:
             publish, echo = channel.unary_unary(path("Publish")), channel.unary_unary(path("Echo"))
             watch = channel.unary_stream(path("Watch"))(b"")
             assert await soon(watch.read()) == b""
             for number in range(40):
-                notice = b"%d" % number + bytes(200_000)
-                await soon(publish(notice))
-                assert await soon(watch.read()) == notice
+                published = b"%d" % number + bytes(200_000)
+                await soon(publish(published))
+                assert await soon(watch.read()) == published
                 with takes(0):
                     assert await soon(echo(b"x")) == b"x"
-            if way == "window":
+            if stall == "window":
                 # The stalled stream's own connection serves calls, too.
                 assert (await peer.call(3, path("Echo"), b"beside")).messages == [b"beside"]
                 assert (
@@ -92,15 +91,15 @@ async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: st
             watch.cancel()
         finally:
             await channel.close()
-        # Whoever stalled loses nothing but time.
-        if way == "socket":
+        # The stalled client has lost no data.
+        if stall == "socket":
             peer.resume_reading()
             assert await peer.until(lambda: received(peer) >= 8_000_000 or None)
 
 
 @contextlib.contextmanager
-def files(count: int) -> Iterator[None]:
-    """So many open files are permitted to us and those we start."""
+def open_file_limit(count: int) -> Iterator[None]:
+    """Raise the open file limit of this process and its children to at least `count`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     assert hard == resource.RLIM_INFINITY or hard >= count, (
         f"the test needs {count} open files; raise `ulimit -Hn` from {hard}"
@@ -114,11 +113,11 @@ def files(count: int) -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("real_clock")
-async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> None:
-    """2,000 at once: each is answered, twice; one more who comes then is served, and each costs the server little."""
+async def test_thousands_of_connections_are_served(server_wire: Wire) -> None:
+    """Each connection makes two calls, a later client is also served, and memory use stays low."""
     connections = CONNECTIONS[server_wire.name]
-    with files(connections + 500):
-        async with posted(server_wire) as server, contextlib.AsyncExitStack() as stack:
+    with open_file_limit(connections + 500):
+        async with pubsub_process(server_wire) as server, contextlib.AsyncExitStack() as stack:
             async with raw.connect(server.target) as warm:
                 assert (await warm.call(1, path("Echo"), b"x")).status == 0
             before = server.rss_kib
@@ -127,7 +126,7 @@ async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> Non
                 peers += await asyncio.gather(
                     *(stack.enter_async_context(raw.connect(server.target)) for _ in range(100))
                 )
-            # grpcio's server cancels calls that come by the thousands in an instant.
+            # A grpcio server cancels calls when thousands arrive at once.
             at_once = 100 if server_wire.name == GRPCIO else connections
             for stream, at in itertools.product((1, 3), range(0, connections, at_once)):
                 asked = peers[at : at + at_once]

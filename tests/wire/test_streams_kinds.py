@@ -1,4 +1,4 @@
-"""The four kinds of call, with every style of handler and of caller."""
+"""Tests of the four RPC kinds with every style of handler and client."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def copy_by_iterator_and_write(requests: AsyncIterator[bytes], context: Co
 
 
 class Servicer:
-    """As generated code does it: a bound method is the handler."""
+    """A servicer whose handler is a bound method, as in generated code."""
 
     async def echo(self, request: bytes, context: Context) -> bytes:
         return request
@@ -87,7 +87,7 @@ async def asynchronous() -> AsyncIterator[bytes]:
 
 
 async def read_all(call: Any) -> list[bytes]:
-    """By `read()` until its end, which stays the end."""
+    """Call `read()` until EOF, and assert that a further read returns EOF again."""
     got = []
     while (message := await call.read()) is not EOF:
         got.append(message)
@@ -96,7 +96,7 @@ async def read_all(call: Any) -> list[bytes]:
 
 
 async def write_all(call: Any, messages: list[bytes]) -> None:
-    """By `write()`, then `done_writing()`, which may be said twice."""
+    """Write all messages, and call `done_writing()` twice to check that it is idempotent."""
     for message in messages:
         await call.write(message)
     await call.done_writing()
@@ -109,8 +109,7 @@ async def assert_ok(call: Any) -> None:
     assert not call.cancelled()
 
 
-async def test_unary_call_is_awaited_more_than_once(rig: Rig) -> None:
-    """The answer stays with the call."""
+async def test_unary_call_can_be_awaited_more_than_once(rig: Rig) -> None:
     call = (await rig.unary_unary(echo))(b"x")
     assert [await soon(call), await soon(call)] == [b"x", b"x"]
     await assert_ok(call)
@@ -118,7 +117,7 @@ async def test_unary_call_is_awaited_more_than_once(rig: Rig) -> None:
 
 @pytest.mark.parametrize("handler", [each_by_generator, each_by_write])
 async def test_response_stream_is_read_in_every_style(rig: Rig, handler: Any) -> None:
-    """By iteration and by `read()`: all messages, in order, then the end."""
+    """The client uses both iteration and `read()`."""
     method = await rig.unary_stream(handler)
     for request in (b"", b"1", b"12345"):
         wanted = [bytes([byte]) for byte in request]
@@ -132,7 +131,7 @@ async def test_response_stream_is_read_in_every_style(rig: Rig, handler: Any) ->
 
 @pytest.mark.parametrize("handler", [join_by_iterator, join_by_read])
 async def test_request_stream_is_sent_in_every_style(rig: Rig, handler: Any) -> None:
-    """From a list, a generator, an async generator, and by `write()`."""
+    """The client uses a list, a generator, an async generator and `write()`."""
     method = await rig.stream_unary(handler)
     for requests in (SENT, (message for message in SENT), asynchronous()):
         call = method(requests)
@@ -153,8 +152,8 @@ COPIES = [copy_by_generator, copy_by_methods, copy_by_read_and_yield, copy_by_it
 
 
 @pytest.mark.parametrize("handler", COPIES)
-async def test_both_streams_are_used_in_every_style(rig: Rig, handler: Any) -> None:
-    """Iterators and methods on either side, in each combination."""
+async def test_bidirectional_stream_works_in_every_style(rig: Rig, handler: Any) -> None:
+    """Each side uses iterators or `read()` and `write()`, in every combination."""
     method = await rig.stream_stream(handler)
     for requests in (SENT, (message for message in SENT), asynchronous(), []):
         wanted = [] if requests == [] else SENT
@@ -174,18 +173,17 @@ async def test_both_streams_are_used_in_every_style(rig: Rig, handler: Any) -> N
     await assert_ok(call)
 
 
-async def test_ping_pong_on_both_streams_needs_no_more_than_one_message(rig: Rig) -> None:
-    """A message is delivered when it is sent, not when the next one is, or the stream's end."""
+async def test_bidirectional_stream_delivers_each_message_immediately(rig: Rig) -> None:
+    """Delivery must not wait for the next message or for the end of the stream."""
     call = (await rig.stream_stream(copy_by_generator))()
-    for turn in range(50):
-        await call.write(b"%d" % turn)
-        assert await soon(call.read()) == b"%d" % turn
+    for index in range(50):
+        await call.write(b"%d" % index)
+        assert await soon(call.read()) == b"%d" % index
     await call.done_writing()
     assert await soon(call.read()) is EOF
 
 
-async def test_responses_without_any_request_come_at_once(rig: Rig) -> None:
-    """A handler of two streams may speak first."""
+async def test_bidirectional_handler_can_respond_before_any_request(rig: Rig) -> None:
 
     async def greeting(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         yield b"hello"
@@ -200,8 +198,7 @@ async def test_responses_without_any_request_come_at_once(rig: Rig) -> None:
     assert await soon(call.read()) is EOF
 
 
-async def test_responses_after_the_end_of_requests_still_come(rig: Rig) -> None:
-    """The caller's half-close is seen as the end of requests alone: the answers follow."""
+async def test_responses_arrive_after_client_half_closes(rig: Rig) -> None:
 
     async def late(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         got = await collect(requests)
@@ -215,8 +212,7 @@ async def test_responses_after_the_end_of_requests_still_come(rig: Rig) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["iterator", "methods"])
-async def test_thousands_of_messages_arrive_in_order(rig: Rig, style: str) -> None:
-    """Both directions at once, none lost, none changed places."""
+async def test_thousand_messages_arrive_in_order(rig: Rig, style: str) -> None:
     count = 1_000
     sent = [number.to_bytes(4, "big") for number in range(count)]
     method = await rig.stream_stream(copy_by_generator if style == "iterator" else copy_by_methods)
@@ -228,8 +224,8 @@ async def test_thousands_of_messages_arrive_in_order(rig: Rig, style: str) -> No
     assert got == sent
 
 
-async def test_stream_that_flows_for_a_while_is_not_cut_off(rig: Rig) -> None:
-    """A client that measures its bandwidth by pings while data flows (as grpcio does) is not an attacker."""
+async def test_bandwidth_pings_do_not_close_an_active_stream(rig: Rig) -> None:
+    """A grpcio client pings while data flows, to estimate the bandwidth."""
     channel = await rig.open(G=stream_stream(copy_by_generator), M=stream_stream(copy_by_methods))
 
     async def flow(method: str) -> None:
@@ -245,8 +241,7 @@ async def test_stream_that_flows_for_a_while_is_not_cut_off(rig: Rig) -> None:
 
 
 @pytest.mark.slow
-async def test_callers_of_all_kinds_at_once_get_their_own(rig: Rig) -> None:
-    """Streams that share a connection do not mix."""
+async def test_concurrent_calls_of_all_kinds_get_their_own_responses(rig: Rig) -> None:
     channel = await rig.open(
         U=unary_unary(echo),
         G=unary_stream(each_by_generator),
@@ -254,7 +249,7 @@ async def test_callers_of_all_kinds_at_once_get_their_own(rig: Rig) -> None:
         B=stream_stream(copy_by_generator),
     )
 
-    async def one(number: int) -> None:
+    async def call_all_kinds(number: int) -> None:
         text = b"%d" % number
         letters = [bytes([byte]) for byte in text]
         assert await channel.unary_unary(path("U"))(text) == text
@@ -262,11 +257,10 @@ async def test_callers_of_all_kinds_at_once_get_their_own(rig: Rig) -> None:
         assert await channel.stream_unary(path("C"))(letters) == b"|".join(letters)
         assert await collect(channel.stream_stream(path("B"))(letters)) == letters
 
-    await soon(asyncio.gather(*map(one, range(100, 200))))
+    await soon(asyncio.gather(*map(call_all_kinds, range(100, 200))))
 
 
 async def test_bound_methods_and_partials_serve_as_handlers(rig: Rig) -> None:
-    """What generated code registers are bound methods; wrappers keep being coroutine functions."""
     for handler in (Servicer().echo, functools.partial(echo)):
         method = await rig.unary_unary(handler)
         assert await soon(method(b"x")) == b"x"

@@ -1,4 +1,4 @@
-"""Streams used out of turn, and ended early: what raises, what is told to whom."""
+"""Tests of the errors raised when a stream is misused or ends early."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.wire.pairs import (
     collect,
     opened,
     path,
-    refusal,
+    rpc_error,
     soon,
     stream_stream,
     stream_unary,
@@ -57,7 +57,7 @@ async def endless(closed: asyncio.Event | None = None) -> AsyncIterator[bytes]:
 
 
 async def test_write_after_done_writing_is_an_invalid_state(rig: Rig) -> None:
-    """A half-closed stream takes no more messages, and what was sent is answered."""
+    """The messages sent before are still served."""
     call = (await rig.stream_unary(count))()
     await call.write(b"1")
     await call.done_writing()
@@ -67,7 +67,7 @@ async def test_write_after_done_writing_is_an_invalid_state(rig: Rig) -> None:
 
 
 async def test_write_after_the_call_ended_is_an_invalid_state(rig: Rig) -> None:
-    """A call that is done takes no more messages; `done_writing()` has nothing to do."""
+    """A later `done_writing()` has no effect."""
     call = (await rig.stream_unary(count))()
     await call.done_writing()
     assert await soon(call) == b"0"
@@ -78,7 +78,7 @@ async def test_write_after_the_call_ended_is_an_invalid_state(rig: Rig) -> None:
 
 
 async def test_write_on_a_call_with_iterator_is_a_usage_error(rig: Rig) -> None:
-    """One call, one style of sending; the call itself goes on."""
+    """The call itself is not affected."""
     call = (await rig.stream_unary(count))([b"1", b"2"])
     with pytest.raises(grpc.aio.UsageError):
         await call.write(b"3")
@@ -87,8 +87,7 @@ async def test_write_on_a_call_with_iterator_is_a_usage_error(rig: Rig) -> None:
     assert await soon(call) == b"2"
 
 
-async def test_read_and_iteration_on_one_call_is_a_usage_error(rig: Rig) -> None:
-    """One call, one style of reading."""
+async def test_mixing_read_and_iteration_is_a_usage_error(rig: Rig) -> None:
     method = await rig.unary_stream(three)
     call = method(b"")
     assert await soon(call.read()) == b"1"
@@ -103,8 +102,7 @@ async def test_read_and_iteration_on_one_call_is_a_usage_error(rig: Rig) -> None
     assert await soon(collect(call)) == [b"2", b"3"]
 
 
-async def test_iteration_that_is_left_may_be_taken_up_again(rig: Rig) -> None:
-    """`async for` twice on one call goes on where it was left."""
+async def test_interrupted_iteration_resumes_at_the_next_message(rig: Rig) -> None:
     call = (await rig.unary_stream(three))(b"")
     async for message in call:
         assert message == b"1"
@@ -115,7 +113,7 @@ async def test_iteration_that_is_left_may_be_taken_up_again(rig: Rig) -> None:
 
 
 async def test_read_after_an_error_raises_it_again(rig: Rig) -> None:
-    """The messages before it are delivered; then every read tells the same error."""
+    """Messages sent before the error are delivered first."""
 
     async def handler(request: bytes, context: Context) -> AsyncIterator[bytes]:
         yield b"1"
@@ -125,22 +123,19 @@ async def test_read_after_an_error_raises_it_again(rig: Rig) -> None:
     call = method(b"")
     assert await soon(call.read()) == b"1"
     for _ in range(3):
-        error = await refusal(call.read())
+        error = await rpc_error(call.read())
         assert (error.code(), error.details(), error.trailing_metadata()) == (
             StatusCode.ABORTED,
             "enough",
             (("late", "1"),),
         )
     call = method(b"")
-    error = await refusal(collect(call))
+    error = await rpc_error(collect(call))
     assert (error.code(), error.details()) == (StatusCode.ABORTED, "enough")
 
 
-async def test_early_answer_while_the_caller_iterates_is_delivered(rig: Rig) -> None:
-    """A handler may answer before the stream ends: the caller's iterator is stopped, the answer counts.
-
-    (grpcio's client may take a write that fails for the end of the call, which is INTERNAL then.)
-    """
+async def test_early_response_stops_the_request_iterator(rig: Rig) -> None:
+    """The client still receives the response. A grpcio client may report the failed write as INTERNAL."""
 
     async def refuse(requests: AsyncIterator[bytes], context: Context) -> bytes:
         await context.abort(StatusCode.ABORTED, "enough")
@@ -154,15 +149,12 @@ async def test_early_answer_while_the_caller_iterates_is_delivered(rig: Rig) -> 
         if code is StatusCode.OK:
             assert await soon(call) == b"x" * 1000
         elif code is StatusCode.ABORTED:
-            assert (await refusal(call)).details() == "enough"
+            assert (await rpc_error(call)).details() == "enough"
         await soon(closed.wait())
 
 
-async def test_early_answer_while_the_caller_writes_is_delivered(rig: Rig) -> None:
-    """The writes after it fail, by AioRpcError or as an invalid state; the answer is there to be awaited.
-
-    (grpcio's client may take the failed write for the end of the call, which is INTERNAL then: the answer is asked of kvwire.)
-    """
+async def test_early_response_fails_later_writes(rig: Rig) -> None:
+    """The client still receives the response. A grpcio client may report the failed write as INTERNAL."""
     call = (await rig.stream_unary(first_only))()
 
     async def write() -> None:
@@ -181,8 +173,10 @@ async def test_early_answer_while_the_caller_writes_is_delivered(rig: Rig) -> No
 
 
 @pytest.mark.parametrize("end", [StatusCode.OK, StatusCode.ABORTED])
-async def test_early_end_of_both_streams_is_delivered(rig: Rig, end: StatusCode) -> None:
-    """Messages and code of a handler that left while requests come; grpcio may turn them into INTERNAL."""
+async def test_early_end_of_bidirectional_stream_delivers_messages_and_code(
+    rig: Rig, end: StatusCode
+) -> None:
+    """A grpcio client may report INTERNAL instead."""
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         yield b"1"
@@ -208,8 +202,7 @@ async def test_early_end_of_both_streams_is_delivered(rig: Rig, end: StatusCode)
     await soon(closed.wait())
 
 
-async def test_stream_that_ends_at_once_is_empty(rig: Rig) -> None:
-    """No message, OK."""
+async def test_stream_without_messages_ends_with_ok(rig: Rig) -> None:
 
     async def nothing(request: Any, context: Context) -> AsyncIterator[bytes]:
         return
@@ -223,8 +216,7 @@ async def test_stream_that_ends_at_once_is_empty(rig: Rig) -> None:
     assert [await soon(call.read()), await soon(call.read())] == [EOF, EOF]
 
 
-async def test_wait_for_connection_of_every_kind_returns(rig: Rig) -> None:
-    """With a server there it returns nothing, and the call goes on."""
+async def test_wait_for_connection_returns_when_server_is_up(rig: Rig) -> None:
 
     channel = await rig.open(C=stream_unary(count), G=unary_stream(three), B=stream_stream(three))
     call = channel.stream_unary(path("C"))()
@@ -240,7 +232,7 @@ async def test_wait_for_connection_of_every_kind_returns(rig: Rig) -> None:
 
 
 async def test_wait_for_connection_without_server_is_unavailable(rig: Rig) -> None:
-    """All four kinds: UNAVAILABLE from waiting, from reading and from awaiting; writing is an invalid state."""
+    """Reading and awaiting the call also fail with UNAVAILABLE, and writing raises InvalidStateError."""
     served = await rig.serve()
     await served.server.stop(None)
     channel = rig.connect(served)
@@ -250,16 +242,15 @@ async def test_wait_for_connection_without_server_is_unavailable(rig: Rig) -> No
         channel.stream_unary(path("M"))(),
         channel.stream_stream(path("M"))(),
     ):
-        assert (await refusal(call.wait_for_connection())).code() is StatusCode.UNAVAILABLE
+        assert (await rpc_error(call.wait_for_connection())).code() is StatusCode.UNAVAILABLE
         if hasattr(call, "write"):
             with pytest.raises(asyncio.InvalidStateError):
                 await soon(call.write(b""))
         reading = call.read() if hasattr(call, "read") else call
-        assert (await refusal(reading)).code() is StatusCode.UNAVAILABLE
+        assert (await rpc_error(reading)).code() is StatusCode.UNAVAILABLE
 
 
 async def test_handler_reading_after_the_end_gets_eof_again(rig: Rig) -> None:
-    """`context.read()` past the end says EOF, always."""
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         while await context.read() is not EOF:
@@ -271,8 +262,7 @@ async def test_handler_reading_after_the_end_gets_eof_again(rig: Rig) -> None:
     assert await soon(collect((await rig.stream_stream(handler))([b"1", b"2"]))) == [b"end"]
 
 
-async def test_handler_that_stops_reading_may_go_on_writing(rig: Rig) -> None:
-    """Requests that nobody reads hold up no response."""
+async def test_handler_can_keep_writing_after_it_stops_reading(rig: Rig) -> None:
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> AsyncIterator[bytes]:
         async for request in requests:
@@ -287,11 +277,8 @@ async def test_handler_that_stops_reading_may_go_on_writing(rig: Rig) -> None:
     assert await call.code() is StatusCode.OK
 
 
-def test_stream_forgotten_after_its_loop_raises_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call of kvwire that is not read to its end, and outlives channel and event loop, is collected in silence.
-
-    (Nothing is asked of grpcio, which wants its loop for that.)
-    """
+def test_unread_call_is_collected_silently_after_its_loop_closes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only kvwire is tested, because grpcio needs its event loop to finalize a call."""
     raised: list[Any] = []
     monkeypatch.setattr(sys, "unraisablehook", raised.append)
 
@@ -304,9 +291,8 @@ def test_stream_forgotten_after_its_loop_raises_nothing(monkeypatch: pytest.Monk
             channel = await rig.open(B=stream_stream(copy), C=stream_unary(count))
             call = channel.stream_stream(path("B"))([b"1", b"2"])
             assert await soon(call.read()) == b"1"
-            assert (
-                await soon(channel.stream_unary(path("C"))([])) == b"0"
-            )  # Whose answer comes behind the stream's end.
+            # This response arrives after the end of the first stream.
+            assert await soon(channel.stream_unary(path("C"))([])) == b"0"
             return [call]
 
     left = asyncio.run(unread())

@@ -1,4 +1,4 @@
-"""Who gets into a kvwire server when many want to, and when its certificates change meanwhile."""
+"""Tests of how a kvwire server schedules TLS handshakes and admits connections under load."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.wire.frames import PREFACE, settings
 from tests.wire.pairs import path, service, soon, unary_unary
 
 
-async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
-    """The first one need not wait; one whose client has gone gets no turn."""
+async def test_handshakes_rotate_between_hosts_and_start_newest_first() -> None:
+    """The first handshake starts immediately, and one whose client has disconnected is skipped."""
     names = {}
     begun = asyncio.Queue[socket.socket]()
     credentials = kvwire.ssl_server_credentials([authority().server])
     handshakes = Handshakes(
-        asyncio.get_running_loop(), credentials, lambda one, is_secure: begun.put_nowait(one)
+        asyncio.get_running_loop(), credentials, lambda sock, is_secure: begun.put_nowait(sock)
     )
     with ExitStack() as stack, closing(handshakes):
         for name in ("first", "old", "gone", "silent", "new", "other host"):
@@ -39,15 +39,15 @@ async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
             if name == "gone":
                 client.close()
         assert [names[await soon(begun.get())] for _ in range(4)] == ["first", "new", "other host", "old"]
-        assert [name for one, name in names.items() if one.fileno() < 0] == ["gone"]
+        assert [name for sock, name in names.items() if sock.fileno() < 0] == ["gone"]
 
 
-async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each has a file descriptor. A host that brings many loses its own."""
+async def test_handshake_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each entry holds a file descriptor. A host with many connections loses only its own."""
     monkeypatch.setattr(limits, "HANDSHAKES_WAITING_MAX", 3)
     names = {}
     credentials = kvwire.ssl_server_credentials([authority().server])
-    handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda one, is_secure: None)
+    handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda sock, is_secure: None)
     with ExitStack() as stack, closing(handshakes):
         for name in ("first", "other host", "old", "silent", "silent too", "last"):
             client, accepted = map(stack.enter_context, socket.socketpair())
@@ -55,15 +55,15 @@ async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: py
             names[accepted] = name
             client.sendall(b"" if name.startswith("silent") else TLS_RECORD)
             handshakes.add(accepted, "b" if name == "other host" else "a")
-        assert [name for one, name in names.items() if one.fileno() < 0] == ["old", "silent"]
+        assert [name for sock, name in names.items() if sock.fileno() < 0] == ["old", "silent"]
 
 
 @pytest.mark.parametrize(("computed_s", "pause_s"), [(0.001, 0.03), (0.006, 0.05), (1.0, 0.1)])
-async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: float, pause_s: float) -> None:
-    """They get a share of its time, whichever curve the host prefers; but some begin in any case."""
+async def test_busy_process_pauses_longer_after_costly_handshakes(computed_s: float, pause_s: float) -> None:
+    """Handshakes get a share of the CPU time, but the pause is capped so that some always start."""
     loop = Mock(time=float)
     handshakes = Handshakes(
-        loop, kvwire.ssl_server_credentials([authority().server]), lambda one, is_secure: None
+        loop, kvwire.ssl_server_credentials([authority().server]), lambda sock, is_secure: None
     )
     handshakes.on_computed(computed_s)
     with ExitStack() as stack, patch("time.process_time", count().__next__):
@@ -73,28 +73,28 @@ async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: fl
     assert loop.call_later.call_args.args[0] == pytest.approx(pause_s)
 
 
-async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time(
+async def test_slow_handshake_does_not_block_event_loop_and_retry_waits_for_it(
     virtual_clock: VirtualClock,
 ) -> None:
-    """The event loop runs while it is computed. The client's first attempt ends in time; the next one stays in the queue."""
+    """The client's first attempt times out, and its second attempt stays queued until it succeeds."""
     credentials = kvwire.ssl_server_credentials([authority().server])
-    may_go_on = threading.Event()
+    resume = threading.Event()
     begun = []
     assert credentials.context is not None
     loop = asyncio.get_running_loop()
 
     def compute(*_: object) -> None:
         loop.call_soon_threadsafe(start_clock)
-        begun.append(may_go_on.wait(GUARD_S_REAL))
+        begun.append(resume.wait(GUARD_S_REAL))
 
     def start_clock() -> None:
-        if not may_go_on.is_set():
+        if not resume.is_set():
             virtual_clock.waits_for_threads = False
             loop.call_later(1.2, finish)
 
     def finish() -> None:
         virtual_clock.waits_for_threads = True
-        may_go_on.set()
+        resume.set()
 
     credentials.context.sni_callback = compute
     server = kvwire.server()
@@ -109,12 +109,14 @@ async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_s
             await soon(channel.channel_ready())
         assert begun in ([True], [True, True])
     finally:
-        may_go_on.set()
+        resume.set()
         await server.stop(0)
 
 
-async def test_strangers_make_room_and_who_is_known_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of two connections, the older one has passed the gate."""
+async def test_connection_limit_evicts_unauthenticated_connections_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The oldest connection stays open because the header filter has authenticated it."""
     monkeypatch.setattr(limits, "CONNECTIONS_MAX", 2)
 
     async def peer(request: bytes, context: kvwire.ServerCall) -> bytes:
@@ -128,10 +130,10 @@ async def test_strangers_make_room_and_who_is_known_stays(monkeypatch: pytest.Mo
     server = kvwire.server(handlers=[service(Known=unary_unary(peer), Open=unary_unary(peer))])
     server.gate, address = gate, f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
     await server.start()
-    known, stranger, late = channels = [kvwire.insecure_channel(address) for _ in range(3)]
+    known, anonymous, late = channels = [kvwire.insecure_channel(address) for _ in range(3)]
     try:
         first = await soon(known.unary_unary(path("Known"))(b""))
-        await soon(stranger.unary_unary(path("Open"))(b""))
+        await soon(anonymous.unary_unary(path("Open"))(b""))
         await soon(late.unary_unary(path("Known"))(b""))
         assert await soon(known.unary_unary(path("Known"))(b"")) == first
         assert not server.strangers
@@ -139,11 +141,11 @@ async def test_strangers_make_room_and_who_is_known_stays(monkeypatch: pytest.Mo
         await asyncio.gather(*(channel.close() for channel in channels), server.stop(0))
 
 
-async def test_handshake_that_began_under_earlier_certificates_ends_its_connection() -> None:
-    """It has asked authorities that may not be trusted any more."""
-    credentials, following = (kvwire.ssl_server_credentials([authority().server]) for _ in range(2))
+async def test_handshake_started_before_certificate_reload_is_dropped() -> None:
+    """That handshake used CAs that may no longer be trusted."""
+    credentials, reloaded = (kvwire.ssl_server_credentials([authority().server]) for _ in range(2))
     assert credentials.context is not None
-    credentials.context.sni_callback = lambda *_: setattr(credentials, "context", following.context)
+    credentials.context.sni_callback = lambda *_: setattr(credentials, "context", reloaded.context)
     client = ssl.create_default_context(cadata=authority().root.decode())
     client.set_alpn_protocols(["h2"])
     server = kvwire.server()

@@ -1,4 +1,4 @@
-"""TLS: who is trusted by whom, under which name, and that HTTP/2 is agreed on."""
+"""Tests of TLS server verification and of HTTP/2 negotiation by ALPN."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import grpc
 import pytest
 
 from tests.wire import raw
-from tests.wire.certificates import authority, stranger
+from tests.wire.certificates import authority, untrusted_authority
 from tests.wire.frames import data, message, response, trailers
-from tests.wire.pairs import FOREVER_S, Context, Rig, Wire, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, Context, Rig, Wire, path, rpc_error, service, soon, unary_unary
 from tests.wire.serving import served
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -19,7 +19,6 @@ OVERRIDE = "grpc.ssl_target_name_override"
 
 
 async def echo(request: bytes, context: Context) -> bytes:
-    """Echoes a message."""
     return request
 
 
@@ -27,7 +26,7 @@ METHODS = service(Echo=unary_unary(echo))
 
 
 async def call(rig: Rig, server: object, client: object, host: str = "localhost", **options: str) -> bytes:
-    """Echo "x" over a secure channel; `server` and `client` are their credentials."""
+    """Make an echo call with the given server and client credentials, and return the response."""
     at = await rig.serve(METHODS, credentials=server)
     names = [(name.replace("__", "."), value) for name, value in options.items()]
     channel = rig.connect(f"{host}:{at.port}", credentials=client, options=names)
@@ -35,21 +34,21 @@ async def call(rig: Rig, server: object, client: object, host: str = "localhost"
     return answer
 
 
-def serving(rig: Rig, *names: str) -> object:
-    """Credentials of a server of these names."""
+def server_credentials(rig: Rig, *names: str) -> object:
+    """Return server credentials with a certificate for `names`, or for localhost by default."""
     issued = authority().issue(*names) if names else authority().server
     return rig.pair.server.ssl_server_credentials([issued])
 
 
-def trusting(rig: Rig) -> object:
-    """Credentials of a client that trusts the authority."""
+def client_credentials(rig: Rig) -> object:
+    """Return client credentials that trust the test CA."""
     return rig.pair.client.ssl_channel_credentials(authority().root)
 
 
-async def test_secure_channel_with_a_trusted_server_carries_calls(rig: Rig) -> None:
-    """Also large messages, which fill many records."""
-    at = await rig.serve(METHODS, credentials=serving(rig))
-    channel = rig.connect(f"localhost:{at.port}", credentials=trusting(rig))
+async def test_secure_channel_to_trusted_server_carries_calls(rig: Rig) -> None:
+    """The calls include a large message that spans many TLS records."""
+    at = await rig.serve(METHODS, credentials=server_credentials(rig))
+    channel = rig.connect(f"localhost:{at.port}", credentials=client_credentials(rig))
     echoing = channel.unary_unary(path("Echo"))
     assert await soon(echoing(b"x")) == b"x"
     assert await soon(echoing(bytes(1_000_000))) == bytes(1_000_000)
@@ -58,62 +57,62 @@ async def test_secure_channel_with_a_trusted_server_carries_calls(rig: Rig) -> N
     ]
 
 
-async def test_server_of_an_unknown_authority_is_unavailable(rig: Rig) -> None:
-    """Nothing is sent to a server whose certificate nobody vouches for."""
-    client = rig.pair.client.ssl_channel_credentials(stranger().root)
-    assert (await refusal(call(rig, serving(rig), client))).code() is UNAVAILABLE
+async def test_client_rejects_certificate_from_untrusted_ca(rig: Rig) -> None:
+    client = rig.pair.client.ssl_channel_credentials(untrusted_authority().root)
+    assert (await rpc_error(call(rig, server_credentials(rig), client))).code() is UNAVAILABLE
 
 
-async def test_server_of_another_name_is_unavailable(rig: Rig) -> None:
-    """A certificate that is trusted, for somebody else."""
-    assert (await refusal(call(rig, serving(rig, "else.test"), trusting(rig)))).code() is UNAVAILABLE
+async def test_client_rejects_certificate_for_another_name(rig: Rig) -> None:
+    assert (
+        await rpc_error(call(rig, server_credentials(rig, "else.test"), client_credentials(rig)))
+    ).code() is UNAVAILABLE
 
 
 @pytest.mark.parametrize("option", [OVERRIDE, "grpc.default_authority"])
-async def test_server_of_another_name_is_taken_when_it_was_asked_for(rig: Rig, option: str) -> None:
-    """The name may be given apart from the address; a name that is not the certificate's is refused then, too."""
+async def test_client_verifies_certificate_against_overridden_name(rig: Rig, option: str) -> None:
+    """With an override, a certificate for the target's own name is rejected."""
     options = {option.replace(".", "__"): "else.test"}
-    assert await call(rig, serving(rig, "else.test"), trusting(rig), **options) == b"x"
-    assert (await refusal(call(rig, serving(rig), trusting(rig), **options))).code() is UNAVAILABLE
+    assert await call(rig, server_credentials(rig, "else.test"), client_credentials(rig), **options) == b"x"
+    assert (
+        await rpc_error(call(rig, server_credentials(rig), client_credentials(rig), **options))
+    ).code() is UNAVAILABLE
 
 
 @pytest.mark.parametrize(
-    ("names", "host", "taken"),
+    ("names", "host", "accepted"),
     [
         (("127.0.0.1",), "127.0.0.1", True),
         (("localhost",), "127.0.0.1", False),
         (("127.0.0.1",), "localhost", False),
     ],
 )
-async def test_server_reached_by_its_address_needs_it_in_its_certificate(
-    rig: Rig, names: tuple[str, ...], host: str, taken: bool
+async def test_ip_target_requires_ip_address_in_certificate(
+    rig: Rig, names: tuple[str, ...], host: str, accepted: bool
 ) -> None:
-    """An IP address is not a name."""
-    calling = call(rig, serving(rig, *names), trusting(rig), host)
-    if taken:
+    calling = call(rig, server_credentials(rig, *names), client_credentials(rig), host)
+    if accepted:
         assert await calling == b"x"
     else:
-        assert (await refusal(calling)).code() is UNAVAILABLE
+        assert (await rpc_error(calling)).code() is UNAVAILABLE
 
 
-async def test_server_of_a_common_name_alone_is_unavailable(rig: Rig) -> None:
-    """Only alternative names count."""
+async def test_client_ignores_common_name_when_certificate_has_alternative_names(rig: Rig) -> None:
     server = rig.pair.server.ssl_server_credentials([authority().issue("x.test", common_name="localhost")])
-    assert (await refusal(call(rig, server, trusting(rig)))).code() is UNAVAILABLE
+    assert (await rpc_error(call(rig, server, client_credentials(rig)))).code() is UNAVAILABLE
 
 
-async def test_plaintext_on_either_side_of_tls_is_unavailable(rig: Rig) -> None:
-    """Neither hangs, and the server goes on."""
-    at = await rig.serve(METHODS, credentials=serving(rig))
-    plain = rig.connect(f"localhost:{at.port}").unary_unary(path("Echo"))
-    assert (await refusal(plain(b"x", timeout=FOREVER_S))).code() is UNAVAILABLE
-    assert (await refusal(call(rig, None, trusting(rig)))).code() is UNAVAILABLE
-    good = rig.connect(f"localhost:{at.port}", credentials=trusting(rig)).unary_unary(path("Echo"))
+async def test_plaintext_and_tls_mismatch_is_unavailable(rig: Rig) -> None:
+    """Neither direction hangs, and the server keeps serving."""
+    at = await rig.serve(METHODS, credentials=server_credentials(rig))
+    plaintext = rig.connect(f"localhost:{at.port}").unary_unary(path("Echo"))
+    assert (await rpc_error(plaintext(b"x", timeout=FOREVER_S))).code() is UNAVAILABLE
+    assert (await rpc_error(call(rig, None, client_credentials(rig)))).code() is UNAVAILABLE
+    good = rig.connect(f"localhost:{at.port}", credentials=client_credentials(rig)).unary_unary(path("Echo"))
     assert await soon(good(b"x")) == b"x"
 
 
-async def test_credentials_that_are_none_are_refused_at_once(server_wire: Wire) -> None:
-    """A key that cannot be read is found when the port is opened, not by the first client."""
+async def test_invalid_server_credentials_raise_at_setup(server_wire: Wire) -> None:
+    """An unreadable key must not go unnoticed until the first client connects."""
     server = server_wire.server()
     with pytest.raises((RuntimeError, ValueError, OSError)):
         server.add_secure_port("127.0.0.1:0", server_wire.ssl_server_credentials([(b"no key", b"no chain")]))
@@ -125,7 +124,7 @@ async def test_credentials_that_are_none_are_refused_at_once(server_wire: Wire) 
 def context(
     protocols: list[str], newest: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
 ) -> ssl.SSLContext:
-    """A client's context that trusts the authority."""
+    """Return a client SSL context that trusts the test CA."""
     made = ssl.create_default_context(cadata=authority().root.decode())
     made.maximum_version = newest
     if protocols:
@@ -138,7 +137,6 @@ def context(
 async def test_client_that_offers_h2_is_served(
     server_wire: Wire, protocols: list[str], newest: ssl.TLSVersion
 ) -> None:
-    """Over both versions of TLS; the answer to the offer is h2."""
     credentials = server_wire.ssl_server_credentials([authority().server])
     async with (
         served(server_wire, METHODS, credentials=credentials) as address,
@@ -149,8 +147,10 @@ async def test_client_that_offers_h2_is_served(
 
 
 @pytest.mark.parametrize("protocols", [["http/1.1"], []])
-async def test_client_that_does_not_offer_h2_is_hung_up_on(server_wire: Wire, protocols: list[str]) -> None:
-    """RFC 9113, 3.2: HTTP/2 over TLS is agreed on by ALPN."""
+async def test_server_disconnects_client_that_does_not_offer_h2(
+    server_wire: Wire, protocols: list[str]
+) -> None:
+    """RFC 9113 §3.2 requires ALPN for HTTP/2 over TLS."""
     credentials = server_wire.ssl_server_credentials([authority().server])
     async with served(server_wire, METHODS, credentials=credentials) as address:
         try:
@@ -158,11 +158,11 @@ async def test_client_that_does_not_offer_h2_is_hung_up_on(server_wire: Wire, pr
                 await peer.end()
                 assert not peer.seen
         except OSError:
-            pass  # refused within the handshake
+            pass  # The server rejected the client during the handshake.
 
 
-async def test_server_hung_up_on_within_its_handshake_serves_others(server_wire: Wire) -> None:
-    """A port scanner, a client that dies early, and one that says nothing at all."""
+async def test_incomplete_handshakes_do_not_block_other_clients(server_wire: Wire) -> None:
+    """One client is silent, one stops in mid-handshake, and one speaks plaintext HTTP/1.1."""
     credentials = server_wire.ssl_server_credentials([authority().server])
     async with (
         served(server_wire, METHODS, credentials=credentials) as address,
@@ -176,8 +176,8 @@ async def test_server_hung_up_on_within_its_handshake_serves_others(server_wire:
 
 
 @pytest.mark.parametrize("protocols", [["h2"], ["http/1.1"], []])
-async def test_server_must_agree_on_h2_to_be_called(client_wire: Wire, protocols: list[str]) -> None:
-    """A server that does not choose h2 gets no request; the call is UNAVAILABLE."""
+async def test_client_requires_server_to_select_h2(client_wire: Wire, protocols: list[str]) -> None:
+    """Otherwise the call fails with UNAVAILABLE."""
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority().ca.issue_cert("localhost").configure_cert(tls)
     if protocols:

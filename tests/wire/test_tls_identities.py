@@ -1,4 +1,4 @@
-"""Mutual TLS: clients without a certificate are refused, and handlers learn who calls."""
+"""Tests of mutual TLS: client certificate verification and the identity that handlers see."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.certificates import CLIENT_NAMES, Pair, authority, stranger
-from tests.wire.pairs import FOREVER_S, Context, Rig, path, refusal, service, soon, unary_unary
+from tests.wire.certificates import CLIENT_NAMES, Pair, authority, untrusted_authority
+from tests.wire.pairs import FOREVER_S, Context, Rig, path, rpc_error, service, soon, unary_unary
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 async def who(request: bytes, context: Context) -> bytes:
-    """Tells what the handler knows of its caller."""
-    known = {
+    """Return the client's identity as the handler sees it."""
+    identity = {
         "auth": {key: list(values) for key, values in context.auth_context().items()},
         "identities": context.peer_identities(),
         "key": context.peer_identity_key(),
         "peer": context.peer(),
     }
-    return repr(known).encode()
+    return repr(identity).encode()
 
 
 METHODS = service(Who=unary_unary(who))
 
 
-async def ask(rig: Rig, server: Any, client: Any) -> dict[str, Any]:
-    """What a handler knows of its caller."""
+async def fetch_identity(rig: Rig, server: Any, client: Any) -> dict[str, Any]:
+    """Make a call with the given credentials, and return the identity that the handler saw."""
     at = await rig.serve(METHODS, credentials=server)
     channel = rig.connect(f"localhost:{at.port}", credentials=client)
     answer: dict[str, Any] = ast.literal_eval(
@@ -38,23 +38,23 @@ async def ask(rig: Rig, server: Any, client: Any) -> dict[str, Any]:
     return answer
 
 
-def demanding(rig: Rig) -> Any:
-    """Credentials of a server that wants to know its clients."""
+def mtls_server(rig: Rig) -> Any:
+    """Return server credentials that require a client certificate."""
     return rig.pair.server.ssl_server_credentials([authority().server], authority().root, True)
 
 
-def shown(rig: Rig, certificate: Pair) -> Any:
-    """Credentials of a client with a certificate."""
+def mtls_client(rig: Rig, certificate: Pair) -> Any:
+    """Return client credentials that present `certificate`."""
     return rig.pair.client.ssl_channel_credentials(authority().root, certificate.key, certificate.chain)
 
 
-async def test_client_with_a_certificate_is_known_by_its_names(rig: Rig) -> None:
-    """Alternative names are its identities; common name, certificate and kind of transport are in the context."""
-    known = await ask(rig, demanding(rig), shown(rig, authority().client))
+async def test_client_identity_is_its_subject_alternative_names(rig: Rig) -> None:
+    """The auth context also holds the common name, the certificate and the transport type."""
+    identity = await fetch_identity(rig, mtls_server(rig), mtls_client(rig, authority().client))
     names = [name.encode() for name in CLIENT_NAMES]
-    assert known["identities"] == names
-    assert known["key"] == "x509_subject_alternative_name"
-    auth = known["auth"]
+    assert identity["identities"] == names
+    assert identity["key"] == "x509_subject_alternative_name"
+    auth = identity["auth"]
     assert auth["x509_subject_alternative_name"] == names
     assert auth["x509_common_name"] == [b"the client"]
     assert auth["transport_security_type"] == [b"ssl"]
@@ -62,53 +62,52 @@ async def test_client_with_a_certificate_is_known_by_its_names(rig: Rig) -> None
     assert auth["peer_ip"] == [CLIENT_NAMES[1].encode()]
     certificate = auth["x509_pem_cert"][0].strip()
     assert authority().client.chain.startswith(certificate)
-    assert known["peer"].startswith("ipv4:127.0.0.1:")
+    assert identity["peer"].startswith("ipv4:127.0.0.1:")
 
 
-async def test_client_with_a_common_name_alone_is_known_by_it(rig: Rig) -> None:
-    """Without alternative names the common name is the identity."""
-    known = await ask(rig, demanding(rig), shown(rig, authority().issue_without_names("only this")))
-    assert (known["key"], known["identities"]) == ("x509_common_name", [b"only this"])
+async def test_client_identity_falls_back_to_common_name(rig: Rig) -> None:
+    identity = await fetch_identity(
+        rig, mtls_server(rig), mtls_client(rig, authority().issue_without_names("only this"))
+    )
+    assert (identity["key"], identity["identities"]) == ("x509_common_name", [b"only this"])
 
 
-async def test_client_without_a_certificate_is_refused(rig: Rig) -> None:
-    """UNAVAILABLE: no call gets through."""
+async def test_client_without_a_certificate_is_rejected(rig: Rig) -> None:
     client = rig.pair.client.ssl_channel_credentials(authority().root)
-    assert (await refusal(ask(rig, demanding(rig), client))).code() is UNAVAILABLE
+    assert (await rpc_error(fetch_identity(rig, mtls_server(rig), client))).code() is UNAVAILABLE
 
 
-async def test_client_with_a_strangers_certificate_is_refused(rig: Rig) -> None:
-    """Any certificate is not enough."""
-    client = shown(rig, stranger().issue(*CLIENT_NAMES))
-    assert (await refusal(ask(rig, demanding(rig), client))).code() is UNAVAILABLE
+async def test_client_with_certificate_from_untrusted_ca_is_rejected(rig: Rig) -> None:
+    client = mtls_client(rig, untrusted_authority().issue(*CLIENT_NAMES))
+    assert (await rpc_error(fetch_identity(rig, mtls_server(rig), client))).code() is UNAVAILABLE
 
 
 @pytest.mark.parametrize("roots", [True, False])
-async def test_client_is_not_asked_who_it_is_unless_that_is_required(rig: Rig, roots: bool) -> None:
-    """With or without authorities: the certificate that a client could show is not asked for."""
+async def test_client_certificate_is_not_requested_unless_required(rig: Rig, roots: bool) -> None:
+    """This holds whether or not the server has root certificates."""
     server = rig.pair.server.ssl_server_credentials(
         [authority().server], authority().root if roots else None, False
     )
-    known = await ask(rig, server, shown(rig, authority().client))
-    assert known["identities"] is None
-    assert known["key"] is None
-    assert known["auth"]["transport_security_type"] == [b"ssl"]
+    identity = await fetch_identity(rig, server, mtls_client(rig, authority().client))
+    assert identity["identities"] is None
+    assert identity["key"] is None
+    assert identity["auth"]["transport_security_type"] == [b"ssl"]
 
 
-async def test_client_of_a_plain_port_has_no_identity(rig: Rig) -> None:
-    """Nothing is claimed that was not proved."""
-    known = await ask(rig, None, None)
-    assert (known["identities"], known["key"]) == (None, None)
-    assert known["auth"].get("transport_security_type") != [b"ssl"]
+async def test_plaintext_client_has_no_identity(rig: Rig) -> None:
+    identity = await fetch_identity(rig, None, None)
+    assert (identity["identities"], identity["key"]) == (None, None)
+    assert identity["auth"].get("transport_security_type") != [b"ssl"]
 
 
-async def test_refused_clients_leave_the_server_to_others(rig: Rig) -> None:
-    """One connection after the other is refused; the good one is served."""
-    at = await rig.serve(METHODS, credentials=demanding(rig))
+async def test_rejected_clients_do_not_affect_valid_ones(rig: Rig) -> None:
+    at = await rig.serve(METHODS, credentials=mtls_server(rig))
     for _ in range(5):
         channel = rig.connect(
             f"localhost:{at.port}", credentials=rig.pair.client.ssl_channel_credentials(authority().root)
         )
-        assert (await refusal(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).code() is UNAVAILABLE
-    good = rig.connect(f"localhost:{at.port}", credentials=shown(rig, authority().client))
+        assert (
+            await rpc_error(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))
+        ).code() is UNAVAILABLE
+    good = rig.connect(f"localhost:{at.port}", credentials=mtls_client(rig, authority().client))
     assert b"the client" in await soon(good.unary_unary(path("Who"))(b""))

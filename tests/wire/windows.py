@@ -1,4 +1,4 @@
-"""What the other side's windows let a raw peer send, and a peer that needs one for its last word."""
+"""Helpers that let a raw peer respect the other side's flow-control windows."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tests.wire.frames import INITIAL_WINDOW_SIZE, WINDOW, data, message
 
 
 def room(peer: raw.Peer, stream: int, sent: int) -> int:
-    """How many octets the other side's windows let through, after those that were sent on the one stream that is used."""
-    given = WINDOW
+    """Return how many more bytes the windows allow after `sent` bytes. Only one stream may be in use."""
+    stream_window = WINDOW
     for frame in peer.seen:
         if frame.type == h2.SETTINGS and not frame.flags & h2.ACK:
             values = {
@@ -18,17 +18,20 @@ def room(peer: raw.Peer, stream: int, sent: int) -> int:
                 )
                 for at in range(0, len(frame.payload), 6)
             }
-            given = values.get(INITIAL_WINDOW_SIZE, given)
+            stream_window = values.get(INITIAL_WINDOW_SIZE, stream_window)
     whole = WINDOW + sum(f.number for f in peer.seen if f.type == h2.WINDOW_UPDATE and f.stream == 0)
-    given += sum(
+    stream_window += sum(
         frame.number for frame in peer.seen if frame.type == h2.WINDOW_UPDATE and frame.stream == stream
     )
-    return min(given, whole) - sent
+    return min(stream_window, whole) - sent
 
 
 async def send_as_node(peer: raw.Peer, stream: int, *messages: bytes) -> None:
-    """Send messages as far as the windows allow at any time, and wait until one more octet might leave: Node's HTTP/2 ends a
-    stream by an empty DATA frame, or trailers behind one, and sends neither before."""
+    """Send messages within the flow-control windows, then wait until at least one more byte is allowed.
+
+    This imitates Node.js, which ends a stream with an empty DATA frame, optionally followed by trailers, and
+    sends neither while the window is closed.
+    """
     whole = b"".join(map(message, messages))
     sent = 0
     while sent <= len(whole):

@@ -1,4 +1,4 @@
-"""Messages that are served in the turn which brings them, and answers that are handed over likewise: no task, the same wire."""
+"""Tests of inline handlers and stream listeners, which process messages without creating a task."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ import pytest
 import kvwire
 from kvwire.server.responses import Shedding
 
-Prompt = Callable[[kvwire.ServerCall, bytes], bool]
+InlineHandler = Callable[[kvwire.ServerCall, bytes], bool]
 WAIT_S = 60
 
 
 @asynccontextmanager
-async def served(prompt: Prompt, handler: Any = None, client: Any = kvwire) -> AsyncIterator[Any]:
-    """A channel to a server whose methods One and Many have the prompt, and maybe a handler behind it."""
+async def served(inline: InlineHandler, handler: Any = None, client: Any = kvwire) -> AsyncIterator[Any]:
+    """Yield a channel to a server whose methods One and Many have `inline`, with `handler` as fallback."""
 
     async def never(request: Any, context: Any) -> bytes:
-        raise AssertionError("the handler was asked")
+        raise AssertionError("the async handler was called unexpectedly")
 
     server = kvwire.server()
     handlers = {
@@ -30,7 +30,7 @@ async def served(prompt: Prompt, handler: Any = None, client: Any = kvwire) -> A
         "Many": grpc.stream_stream_rpc_method_handler(handler or never),
     }
     server.add_registered_method_handlers("a.B", handlers)
-    server.add_prompts("a.B", dict.fromkeys(handlers, prompt))
+    server.add_prompts("a.B", dict.fromkeys(handlers, inline))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
@@ -46,11 +46,10 @@ async def soon(answer: Awaitable[Any]) -> Any:
     return await asyncio.wait_for(answer, WAIT_S)
 
 
-async def test_prompt_answers_at_once_later_or_with_an_error() -> None:
-    """Whatever it does is all that its caller sees."""
+async def test_inline_handler_can_respond_immediately_later_or_with_an_error() -> None:
     loop = asyncio.get_running_loop()
 
-    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
         if message == b"later":
             loop.call_later(0.01, call.respond, b"here")
         elif message == b"wrong":
@@ -61,23 +60,23 @@ async def test_prompt_answers_at_once_later_or_with_an_error() -> None:
             call.respond(message)
         return True
 
-    async with served(prompt) as channel:
-        one = channel.unary_unary("/a.B/One")
-        assert await soon(one(b"now")) == b"now"
-        assert await soon(one(b"")) == b""
-        assert await soon(one(b"later")) == b"here"
+    async with served(inline) as channel:
+        unary = channel.unary_unary("/a.B/One")
+        assert await soon(unary(b"now")) == b"now"
+        assert await soon(unary(b"")) == b""
+        assert await soon(unary(b"later")) == b"here"
         with pytest.raises(grpc.aio.AioRpcError) as wrong:
-            await soon(one(b"wrong"))
+            await soon(unary(b"wrong"))
         assert (wrong.value.code(), wrong.value.details()) == (grpc.StatusCode.INVALID_ARGUMENT, "no")
         assert dict(wrong.value.trailing_metadata()) == {"why": "it"}
         with pytest.raises(grpc.aio.AioRpcError, match="a bug"):
-            await soon(one(b"broken"))
+            await soon(unary(b"broken"))
 
 
-async def test_prompt_that_declines_or_hands_over_leaves_the_call_to_its_handler() -> None:
-    """With the whole request."""
+async def test_inline_handler_can_fall_back_to_async_handler() -> None:
+    """The async handler receives the complete request."""
 
-    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
         if message == b"late":
             asyncio.get_running_loop().call_soon(call.serve)
         return message == b"late"
@@ -85,25 +84,25 @@ async def test_prompt_that_declines_or_hands_over_leaves_the_call_to_its_handler
     async def handler(request: bytes, context: Any) -> bytes:
         return request + b" by the handler"
 
-    async with served(prompt, handler) as channel:
-        one = channel.unary_unary("/a.B/One")
-        assert await soon(one(b"no")) == b"no by the handler"
-        assert await soon(one(b"late")) == b"late by the handler"
+    async with served(inline, handler) as channel:
+        unary = channel.unary_unary("/a.B/One")
+        assert await soon(unary(b"no")) == b"no by the handler"
+        assert await soon(unary(b"late")) == b"late by the handler"
         assert (
-            await soon(one(b"packed" * 100, compression=grpc.Compression.Gzip))
+            await soon(unary(b"packed" * 100, compression=grpc.Compression.Gzip))
             == b"packed" * 100 + b" by the handler"
         )
 
 
-async def test_stream_of_prompts_keeps_its_order_and_its_windows() -> None:
-    """Requests that are posted before there is a connection, and more than a window's worth; answers that are listened to."""
+async def test_inline_stream_preserves_order_under_flow_control() -> None:
+    """The client posts more than one window of requests before the connection exists."""
     seen: list[bytes] = []
 
-    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
         call.post(message[:8])
         return True
 
-    async with served(prompt) as channel:
+    async with served(inline) as channel:
         call = channel.stream_stream("/a.B/Many")()
         assert isinstance(call, kvwire.StreamStreamCall)
         ended = asyncio.Event()
@@ -126,14 +125,14 @@ async def test_stream_of_prompts_keeps_its_order_and_its_windows() -> None:
         assert (await call.code(), call.failure) == (grpc.StatusCode.OK, None)
 
 
-async def test_stream_that_breaks_tells_its_listener_why() -> None:
-    """There is nobody who reads, and would see it."""
+async def test_failed_stream_exposes_its_error_to_listener() -> None:
+    """A listener never calls `read()`, so it needs `call.failure` to see the error."""
 
-    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
         call.finish(9, "enough")
         return True
 
-    async with served(prompt) as channel:
+    async with served(inline) as channel:
         call = channel.stream_stream("/a.B/Many")()
         ended = asyncio.Event()
         call.listen(lambda answer: None)
@@ -147,8 +146,8 @@ async def test_stream_that_breaks_tells_its_listener_why() -> None:
         )
 
 
-async def test_stream_that_is_open_ends_with_its_channel() -> None:
-    """Here, because these tests run on the compiled modules too."""
+async def test_closing_channel_cancels_open_stream() -> None:
+    """This test is here because the component tests also run on the compiled modules."""
     came = asyncio.Event()
     async with served(lambda call, data: came.set() is None, lambda *_: asyncio.Event().wait()) as channel:
         call = channel.stream_stream("/a.B/Many")()
@@ -158,42 +157,41 @@ async def test_stream_that_is_open_ends_with_its_channel() -> None:
 
 
 @pytest.mark.parametrize("client", [kvwire, grpc.aio], ids=["kvwire", "grpcio"])
-async def test_flood_is_shed_by_its_headers_for_as_long_as_that_is_wanted(client: Any) -> None:
-    """What is refused reaches nobody, however large; other methods are served meanwhile, and the connection lives on."""
+async def test_shedding_rejects_calls_by_their_headers_while_enabled(client: Any) -> None:
+    """Rejected calls of any size reach no handler, while other methods on the connection keep working."""
     ending = kvwire.trailers(8, "too much", (("why", "load"),))
     seen = []
     wanted = [True]
 
-    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+    def inline(call: kvwire.ServerCall, message: bytes) -> bool:
         seen.append((message, call.connection))
         if message == b"first":
-            call.connection.received_at += (
-                10 * WAIT_S
-            )  # (A busy machine may take more than a second for the next.)
+            # Keep shedding from expiring if a busy machine takes over a second for the next call.
+            call.connection.received_at += 10 * WAIT_S
             call.shed_alike(ending, lambda now: wanted[0])
         call.respond(message)
         return True
 
-    async with served(prompt, client=client) as channel:
-        one = channel.unary_unary("/a.B/One")
+    async with served(inline, client=client) as channel:
+        unary = channel.unary_unary("/a.B/One")
         for size in (0, 100, 1_000_000):
             wanted[0] = False
-            await soon(one(b"first"))
+            await soon(unary(b"first"))
             wanted[0] = True
             assert await soon(channel.stream_unary("/a.B/Many")(iter([b"other"]))) == b"other"
             with pytest.raises(grpc.aio.AioRpcError) as shed:
-                await soon(one(bytes(size)))
+                await soon(unary(bytes(size)))
             assert (shed.value.code(), shed.value.details()) == (
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "too much",
             )
             assert shed.value.trailing_metadata()["why"] == "load"
         wanted[0] = False
-        assert await soon(one(b"last")) == b"last"
+        assert await soon(unary(b"last")) == b"last"
     assert seen == [(message, seen[0][1]) for message in [b"first", b"other"] * 3 + [b"last"]]
 
 
-def test_shedding_ends_a_second_after_its_last_refusal() -> None:
-    """Who has asked for too much once is not second for ever."""
+def test_shedding_ends_one_second_after_its_last_rejection() -> None:
+    """A client that overloaded the server once is not penalized forever."""
     shedding = Shedding(b"", lambda now: True, 0.0)
     assert [shedding.refuses(now) for now in (0.9, 1.8, 2.9, 3.0)] == [True, True, False, False]

@@ -1,4 +1,4 @@
-"""What a server counts: connections, calls, and each limit that was in a peer's way, under the limit's own name."""
+"""Tests of a server's counters for connections, calls and exceeded limits."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ PING = h2.frame(frames.PING, 0, 0, bytes(8))
 
 
 def counting(**sizes: int) -> tuple[ServerConnection, list[str]]:
-    """A server's core, and the limits that it tells of."""
+    """Return a server core and the list in which it records the names of exceeded limits."""
     server, _ = cores.server_core(**sizes)
-    told: list[str] = []
-    server.on_limit = told.append
+    exceeded: list[str] = []
+    server.on_limit = exceeded.append
     cores.feed(server, OPEN, 0.0)
-    return server, told
+    return server, exceeded
 
 
 @pytest.mark.interpreted
@@ -43,64 +43,60 @@ def counting(**sizes: int) -> tuple[ServerConnection, list[str]]:
     ],
     ids=lambda value: value if isinstance(value, str) else "flood",
 )
-def test_flood_of_one_kind_is_counted_once_and_ends_the_connection(limit: str, sent: bytes) -> None:
-    """Under the name of the limit that it passed; what comes afterwards counts no more."""
-    server, told = counting()
+def test_flood_is_counted_once_and_closes_the_connection(limit: str, sent: bytes) -> None:
+    server, exceeded = counting()
     cores.feed(server, sent, 0.5)
     assert server.closed is not None
-    assert told == [limit]
+    assert exceeded == [limit]
     server.give_up("once more")
-    assert told == [limit]
+    assert exceeded == [limit]
 
 
 @pytest.mark.interpreted
-def test_stream_beyond_the_bound_is_counted_and_the_connection_goes_on() -> None:
-    """Each of them, by itself."""
-    server, told = counting(streams_max=1)
+def test_each_stream_above_the_limit_is_counted_without_closing_the_connection() -> None:
+    server, exceeded = counting(streams_max=1)
     cores.feed(server, b"".join(h2.headers(number, BLOCK) for number in (1, 3, 5)), 0.5)
     assert server.closed is None
-    assert told == ["streams", "streams"]
+    assert exceeded == ["streams", "streams"]
 
 
 @pytest.mark.interpreted
-def test_call_with_too_many_metadata_is_counted_and_the_connection_goes_on() -> None:
-    """More than announced, less than what ends a connection."""
-    server, told = counting()
+def test_oversized_metadata_is_counted_without_closing_the_connection() -> None:
+    """The metadata exceeds the announced limit, but not the larger one that closes the connection."""
+    server, exceeded = counting()
     large = h2.block([*h2.request_fields("/wire.test.Service/Method"), ("large", "x" * 17_000)])
     parts = [large[at : at + 16_000] for at in range(0, len(large), 16_000)]
     sent = h2.headers(1, parts[0], flags=0) + h2.frame(frames.CONTINUATION, h2.END_HEADERS, 1, parts[1])
     cores.feed(server, sent, 0.5)
     assert server.closed is None
-    assert told == ["metadata"]
+    assert exceeded == ["metadata"]
 
 
 @pytest.mark.interpreted
-def test_connection_that_holds_too_much_is_counted_as_memory() -> None:
-    """The one that is closed for it."""
-    server, told = counting(memory_bytes=50_000)
+def test_connection_closed_at_memory_limit_is_counted() -> None:
+    server, exceeded = counting(memory_bytes=50_000)
     cores.feed(server, h2.headers(1, BLOCK), 0.5)
     for _ in range(4):
         cores.feed(server, h2.data(1, h2.message(bytes(16_000))), 0.5)
     assert server.closed is not None
-    assert told == ["memory"]
+    assert exceeded == ["memory"]
 
 
-def test_peer_that_breaks_the_protocol_runs_into_no_limit() -> None:
-    """A fault is not a refusal."""
-    server, told = counting()
+def test_protocol_violation_is_not_counted_as_a_limit() -> None:
+    server, exceeded = counting()
     cores.feed(server, h2.frame(frames.PUSH_PROMISE, 0, 1, bytes(8)), 0.5)
     assert server.closed is not None
-    assert told == []
+    assert exceeded == []
 
 
-# ---- a whole server -------------------------------------------------------------------------------------------------
+# Tests with a complete server.
 
 Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
 
 
 @asynccontextmanager
 async def serving(behaviour: Behaviour, **options: Any) -> AsyncIterator[tuple[kvwire.Server, str]]:
-    """A server with one method, /s/m, and its address."""
+    """Run a server with the single method /s/m, and yield it with its address."""
     server = kvwire.server(**options)
     server.add_registered_method_handlers("s", {"m": grpc.unary_unary_rpc_method_handler(behaviour)})
     port = server.add_insecure_port("127.0.0.1:0")
@@ -112,12 +108,10 @@ async def serving(behaviour: Behaviour, **options: Any) -> AsyncIterator[tuple[k
 
 
 async def echo(request: bytes, context: Any) -> bytes:
-    """The request."""
     return request
 
 
-async def test_server_counts_connections_calls_and_messages_that_are_too_large() -> None:
-    """From the start; nothing else is counted with them."""
+async def test_server_counts_connections_calls_and_oversized_messages() -> None:
     async with serving(echo, options=[("grpc.max_receive_message_length", 100)]) as (server, address):
         assert (server.connections, server.connections_opened, server.calls, server.in_flight) == (0, 0, 0, 0)
         assert server.refusals == dict.fromkeys(limits.COUNTED, 0)
@@ -126,9 +120,9 @@ async def test_server_counts_connections_calls_and_messages_that_are_too_large()
             assert [await call(b"x") for _ in range(3)] == [b"x"] * 3
             with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
                 await call(bytes(101))
-            packed = channel.unary_unary("/s/m")
+            compressed = channel.unary_unary("/s/m")
             with pytest.raises(grpc.aio.AioRpcError, match="RESOURCE_EXHAUSTED"):
-                await packed(bytes(10_000), compression=grpc.Compression.Gzip)
+                await compressed(bytes(10_000), compression=grpc.Compression.Gzip)
             assert (server.connections, server.connections_opened, server.calls) == (1, 1, 5)
         async with kvwire.insecure_channel(address) as channel:
             await channel.unary_unary("/s/m")(b"x")
@@ -136,8 +130,7 @@ async def test_server_counts_connections_calls_and_messages_that_are_too_large()
         assert server.refusals == dict.fromkeys(limits.COUNTED, 0) | {"message_size": 2}
 
 
-async def test_server_counts_calls_that_are_one_too_many() -> None:
-    """`maximum_concurrent_rpcs`."""
+async def test_server_counts_calls_above_maximum_concurrent_rpcs() -> None:
     release = asyncio.Event()
     begun = asyncio.Event()
 
@@ -159,8 +152,8 @@ async def test_server_counts_calls_that_are_one_too_many() -> None:
         assert server.refusals["calls"] == 1
 
 
-async def test_server_counts_connections_beyond_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Closed at once; the first one is served."""
+async def test_server_counts_connections_above_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The extra connection is closed immediately, and the first one keeps working."""
     monkeypatch.setattr(limits, "CONNECTIONS_MAX", 1)
     async with serving(echo) as (server, address), kvwire.insecure_channel(address) as channel:
         await channel.unary_unary("/s/m")(b"x")

@@ -1,4 +1,4 @@
-"""What a peer may make a connection do and hold: floods, resets, uploads that never pause, messages that are nearly read."""
+"""Tests of the limits on the work and memory that a peer can cause on a sans-I/O connection."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BLOCK = h2.block(h2.request_fields("/wire.test.Service/Method"))
 
 
 def served(streams: int = 1, **sizes: int) -> ServerConnection:
-    """A server's core, settled, with so many calls open whose requests have not come."""
+    """Return a server core after the handshake, with `streams` open calls that await their requests."""
     server, _ = cores.server_core(**sizes)
     cores.feed(server, h2.PREFACE + h2.settings() + h2.settings_ack(), 0.0)
     cores.feed(server, b"".join(h2.headers(number, BLOCK) for number in range(1, 2 * streams, 2)), 0.0)
@@ -29,7 +29,7 @@ def served(streams: int = 1, **sizes: int) -> ServerConnection:
 
 
 def goaway_code(core: Connection[Any]) -> int | None:
-    """The code of the GOAWAY that waits to be taken."""
+    """Return the code of the last GOAWAY in the core's output, if any."""
     codes = [
         int.from_bytes(payload[4:8], "big")
         for kind, _, _, payload in cores.FrameReader().feed(cores.take_output(core))
@@ -38,8 +38,8 @@ def goaway_code(core: Connection[Any]) -> int | None:
     return codes[-1] if codes else None
 
 
-def test_upload_that_never_pauses_is_not_taken_for_a_frame_that_never_ends() -> None:
-    """Reads of a busy upload end within a frame, nearly always; each frame that ends shows that the peer is alive."""
+def test_continuous_upload_is_not_mistaken_for_a_stalled_frame() -> None:
+    """Nearly every read ends within a frame, but each completed frame resets the partial frame's age."""
     server = served()
     now = 0.0
     sent = h2.data(1, framed(bytes(16_379))) * 20
@@ -55,20 +55,20 @@ def test_upload_that_never_pauses_is_not_taken_for_a_frame_that_never_ends() -> 
 
 
 @pytest.mark.parametrize("begun", [b"\x00\x40\x00\x00\x00\x00\x00\x00\x01", h2.headers(3, BLOCK, flags=0)])
-def test_frame_that_never_ends_is_known_to_be_old(begun: bytes) -> None:
-    """Whatever little comes of a frame or of a header block, its beginning counts."""
+def test_partial_frame_age_counts_from_its_first_byte(begun: bytes) -> None:
+    """Trickling more bytes of a frame or header block does not reset the age."""
     server = served()
     cores.feed(server, begun, 5.0)
     for second in range(6, 30):
-        # Bytes of a frame's payload in the one case; CONTINUATIONs of no size, with a part of the next one, in the other.
+        # Trickle payload bytes for a DATA frame, or empty CONTINUATION frames for a header block.
         more = b"\x00" if begun[3] == frames.DATA else h2.frame(frames.CONTINUATION, 0, 3)
         cores.feed(server, more, float(second))
     assert server.closed is None
     assert server.unfinished_for(29.0) == 24.0
 
 
-def test_frames_of_a_stream_that_we_ended_early_are_no_flood() -> None:
-    """What was under way when a server answered early, or a client cancelled, may be a whole window in the smallest frames."""
+def test_frames_of_locally_ended_stream_are_not_a_flood() -> None:
+    """A whole window of tiny frames may be in flight when one side ends a stream early."""
     server = served()
     stream = server.streams[1]
     frame = h2.data(1, framed(b"x" * 20))
@@ -77,8 +77,8 @@ def test_frames_of_a_stream_that_we_ended_early_are_no_flood() -> None:
     assert server.closed is None
 
 
-def test_calls_that_are_refused_at_once_are_no_flood() -> None:
-    """A server that sheds load ends calls before their requests have come; the connection goes on."""
+def test_requests_of_shed_calls_are_not_a_flood() -> None:
+    """A server that sheds load ends calls before their request messages arrive."""
     server = served(0)
     for number in range(1, 20_001, 2):
         cores.feed(server, h2.headers(number, BLOCK), 1.0)
@@ -89,28 +89,28 @@ def test_calls_that_are_refused_at_once_are_no_flood() -> None:
 
 
 @pytest.mark.parametrize(
-    "again",
+    "provoke",
     [
         lambda number: h2.headers(number, BLOCK),
         lambda number: h2.window_update(number, 0),
         lambda number: h2.window_update(number, frames.WINDOW_MAX),
     ],
-    ids=["headers within a request", "an update of nothing", "a window that overflows"],
+    ids=["headers within a request", "zero window increment", "a window that overflows"],
 )
-def test_streams_that_a_peer_makes_us_reset_are_counted_as_its_resets(again: Any) -> None:
-    """CVE-2025-8671, "MadeYouReset": whose fault a reset is, not who sends it, is what counts."""
+def test_provoked_resets_count_against_the_peer(provoke: Any) -> None:
+    """CVE-2025-8671 (MadeYouReset): a reset counts against the side that caused it, not its sender."""
     server = served(0)
     for number in range(1, 4 * limits.RESETS_PER_SECOND_MAX, 2):
-        cores.feed(server, h2.headers(number, BLOCK) + again(number), 1.0)
+        cores.feed(server, h2.headers(number, BLOCK) + provoke(number), 1.0)
         if server.closed is not None:
             assert goaway_code(server) == frames.ENHANCE_YOUR_CALM
             return
         cores.take_output(server)
-    raise AssertionError("resets went on and on")
+    raise AssertionError("the server never closed the connection")
 
 
-def test_settings_with_thousands_of_windows_touch_each_stream_once() -> None:
-    """16 KiB of SETTINGS would else change 1,024 windows 2,730 times: half a second."""
+def test_settings_with_thousands_of_window_sizes_update_each_stream_once() -> None:
+    """Otherwise a 16 KiB frame would update 1,024 windows 2,730 times, which takes half a second."""
     changes = 0
 
     class Counting(cores.ServedStream):
@@ -137,8 +137,8 @@ def test_settings_with_thousands_of_windows_touch_each_stream_once() -> None:
 
 
 @pytest.mark.parametrize("flags", [0, h2.PADDED, h2.PRIORITISED], ids=["plain", "padded", "prioritised"])
-def test_header_block_in_parts_is_held_until_it_is_whole(flags: int) -> None:
-    """What surrounds a block in its first frame is gone with it."""
+def test_partial_header_block_is_charged_until_complete(flags: int) -> None:
+    """The padding and priority fields of the first frame are released with the block."""
     server = served(0)
     around = {0: b"", h2.PADDED: b"\x20", h2.PRIORITISED: bytes(4) + b"\x10"}[flags]
     padding = bytes(32 if flags == h2.PADDED else 0)
@@ -149,8 +149,8 @@ def test_header_block_in_parts_is_held_until_it_is_whole(flags: int) -> None:
     assert server.held == 0
 
 
-def test_message_that_is_sent_but_for_its_last_byte_is_held_whole() -> None:
-    """What is counted as held is what the memory holds: views of a message keep all of it."""
+def test_partly_sent_message_is_charged_in_full() -> None:
+    """A memoryview of the last byte keeps the whole message in memory."""
     server = served()
     cores.feed(server, h2.window_update(0, 1 << 20) + h2.settings({frames.INITIAL_WINDOW_SIZE: 500_004}), 0.0)
     stream = server.streams[1]
@@ -165,8 +165,8 @@ def test_message_that_is_sent_but_for_its_last_byte_is_held_whole() -> None:
 
 
 @pytest.mark.parametrize("is_last", [False, True], ids=["new field first", "new field last"])
-def test_blocks_of_many_fields_are_not_remembered_by_hundreds(is_last: bool) -> None:
-    """A field is one byte on the wire where the static table has it, and a hundred in a list of fields."""
+def test_header_cache_bounds_total_number_of_fields(is_last: bool) -> None:
+    """A static table field takes one byte on the wire, but about a hundred bytes once decoded."""
     server = served(0)
     number = -1
     many = h2.indexed(60) * 300
@@ -178,15 +178,15 @@ def test_blocks_of_many_fields_are_not_remembered_by_hundreds(is_last: bool) -> 
             cores.feed(server, h2.headers(number, block) + h2.rst(number), count * 1.0)
     assert server.closed is None
     decoder = server._decoder
-    remembered = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._prefixes.values()]]
+    cached = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._prefixes.values()]]
     assert (
-        sum(remembered)
+        sum(cached)
         <= (limits.HEADER_MEMO_ENTRIES_MAX + limits.HEADER_MEMO_FIELDS_MAX) * limits.HEADER_MEMO_FIELDS_MAX
     )
 
 
-def test_connection_that_fails_says_nothing_behind_its_goaway() -> None:
-    """Streams that waited for room are not given it while their connection ends."""
+def test_failed_connection_sends_nothing_after_goaway() -> None:
+    """Streams that wait for large-message quota must not get window updates during the close."""
     size = 4 * limits.MIB
     server = served(40)
     for number in range(1, 80, 2):
@@ -200,8 +200,8 @@ def test_connection_that_fails_says_nothing_behind_its_goaway() -> None:
     assert server.held == 0
 
 
-def test_message_of_nearly_two_gigabytes_is_let_in_by_legal_updates() -> None:
-    """Where nobody limits its size, the window still does (§6.9.1)."""
+def test_window_updates_for_two_gigabyte_message_stay_legal() -> None:
+    """Even without a message size limit, the window has a maximum (RFC 9113 §6.9.1)."""
     server = served(message_size_max=limits.UNLIMITED_MESSAGE_BYTES)
     cores.feed(server, h2.data(1, h2.message(b"begin", length=limits.UNLIMITED_MESSAGE_BYTES)), 0.0)
     assert server.closed is None
@@ -217,8 +217,8 @@ def test_message_of_nearly_two_gigabytes_is_let_in_by_legal_updates() -> None:
     )
 
 
-def test_padding_that_uses_up_a_window_is_given_back() -> None:
-    """Padding counts as data (§6.9.1); nobody reads it, so that nobody else gives it back."""
+def test_window_consumed_by_padding_is_returned() -> None:
+    """Padding counts against the window (RFC 9113 §6.9.1), and no application read ever releases it."""
     server = served()
     stream = server.streams[1]
     for _ in range(limits.STREAM_WINDOW_BYTES // 256 - 1):

@@ -1,4 +1,4 @@
-"""Frames as bytes, against builders that share nothing with them; and conversations cut anywhere."""
+"""Property tests of frame encoding against independent builders, and of parsing fragmented input."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ words = st.integers(0, 2**32 - 1)
 
 @fuzz(60)
 @given(st.integers(0, 255), st.integers(0, 255), streams, st.binary(max_size=300))
-def test_frame_of_any_kind_is_what_others_build(kind: int, flags: int, stream: int, payload: bytes) -> None:
-    """Nine bytes and the payload; the head is read back."""
+def test_frame_encoding_matches_reference_and_header_round_trips(
+    kind: int, flags: int, stream: int, payload: bytes
+) -> None:
     whole = frames.frame(kind, flags, stream, payload)
     assert (
         whole
@@ -38,10 +39,9 @@ def test_frame_of_any_kind_is_what_others_build(kind: int, flags: int, stream: i
     st.binary(max_size=20),
     st.lists(st.tuples(st.integers(0, 65_535), words), max_size=5),
 )
-def test_control_frames_with_any_numbers_are_what_others_build(
+def test_control_frame_encoding_matches_reference(
     stream: int, word: int, code: int, text: bytes, pairs: list[tuple[int, int]]
 ) -> None:
-    """RST_STREAM, WINDOW_UPDATE, GOAWAY and SETTINGS."""
     assert frames.rst_stream(stream, word) == h2.rst(stream, word)
     assert frames.window_update(stream, word) == h2.window_update(stream, word)
     assert frames.goaway(stream, code, text) == h2.goaway(stream, code, text)
@@ -52,10 +52,10 @@ def test_control_frames_with_any_numbers_are_what_others_build(
 
 @fuzz(60)
 @given(streams, st.binary(max_size=2_000), st.booleans(), st.integers(1, 700))
-def test_header_block_of_any_size_is_cut_into_frames_that_make_it_again(
+def test_header_block_splits_into_frames_that_reassemble(
     stream: int, block: bytes, ends: bool, size_max: int
 ) -> None:
-    """HEADERS, and CONTINUATION for what does not fit; the block's end is marked once, the stream's end at the head."""
+    """Only the last frame has END_HEADERS, and only the first may have END_STREAM."""
     whole = frames.headers(stream, block, frames.END_STREAM if ends else 0, size_max)
     parts = list(cores.FrameReader().feed(whole))
     assert b"".join(payload for _, _, _, payload in parts) == block
@@ -74,10 +74,10 @@ def test_header_block_of_any_size_is_cut_into_frames_that_make_it_again(
     st.lists(st.integers(1, 400), min_size=1, max_size=12),
     st.randoms(),
 )
-def test_conversation_that_is_cut_anywhere_is_read_as_if_it_came_whole(
+def test_request_parses_the_same_however_it_is_fragmented(
     messages: list[bytes], cuts: list[int], rng: object
 ) -> None:
-    """A request of any messages, framed and cut without regard to each other."""
+    """The boundaries of messages, frames and reads are chosen independently."""
     from random import Random
 
     assert isinstance(rng, Random)

@@ -1,7 +1,4 @@
-"""Header blocks against the `hpack` library: what we write it reads, what it writes we read, with the table and without.
-
-The library is the oracle; where it is more generous than RFC 7541 demands, that is said.
-"""
+"""Property tests of kvwire's HPACK codec, with the `hpack` library as the oracle."""
 
 from __future__ import annotations
 
@@ -27,23 +24,23 @@ texts = st.one_of(
 names = st.one_of(st.sampled_from([name for name, _ in STATIC]), st.binary(min_size=1, max_size=20))
 fields = st.one_of(st.tuples(names, texts), st.sampled_from(STATIC))
 lists = st.lists(fields, max_size=12)
-"""Short enough for the limits; those have tests of their own."""
+"""Header lists that stay within the limits, which have their own tests."""
 
 
 def stateful() -> HeaderDecoder:
-    """A decoder that follows the peer's table."""
+    """Return a decoder with a dynamic table."""
     return HeaderDecoder(LIST_BYTES, RequestHeaders)
 
 
 def stateless() -> HeaderDecoder:
-    """A decoder whose peer has given the table up."""
+    """Return a decoder whose dynamic table is disabled."""
     decoder = stateful()
     decoder.forget_table()
     return decoder
 
 
 def decoded(decoder: HeaderDecoder, block: bytes) -> list[Field] | str:
-    """The fields, or the word for the refusal: nothing else may come out of a decoder."""
+    """Return the decoded fields, or a string that classifies the expected kinds of error."""
     try:
         return decoder.decode(block)
     except HeadersTooLarge:
@@ -52,8 +49,8 @@ def decoded(decoder: HeaderDecoder, block: bytes) -> list[Field] | str:
         return "error" if error.code == COMPRESSION_ERROR else "another error"
 
 
-def by_the_library(block: bytes, table_size: int = 0) -> list[Field] | str:
-    """The same, by the library, with a table of so many bytes."""
+def library_decode(block: bytes, table_size: int = 0) -> list[Field] | str:
+    """Decode a block with the `hpack` library. Return the fields, or "error"."""
     decoder = hpack.Decoder(max_header_list_size=1 << 20)
     decoder.max_allowed_table_size = decoder.header_table_size = table_size
     try:
@@ -64,20 +61,18 @@ def by_the_library(block: bytes, table_size: int = 0) -> list[Field] | str:
 
 @fuzz(100)
 @given(lists)
-def test_header_block_of_ours_is_read_by_the_library(written: list[Field]) -> None:
-    """Whoever reads it needs no table: not the library, and neither of our decoders."""
+def test_encoded_block_decodes_without_a_dynamic_table(written: list[Field]) -> None:
     block = b"".join(encode(name, value) for name, value in written)
-    assert by_the_library(block) == written
+    assert library_decode(block) == written
     assert decoded(stateless(), block) == written
     assert decoded(stateful(), block) == written
 
 
 @fuzz(60)
 @given(st.lists(st.tuples(lists, st.booleans()), max_size=4))
-def test_header_blocks_of_the_library_with_its_table_are_read_in_their_order(
+def test_library_blocks_with_dynamic_table_decode_in_order(
     written: list[tuple[list[Field], bool]],
 ) -> None:
-    """Until the peer gives its table up, each block may refer to those before it."""
     encoder = hpack.Encoder()
     decoder = stateful()
     for wanted, huffman in written:
@@ -86,10 +81,10 @@ def test_header_blocks_of_the_library_with_its_table_are_read_in_their_order(
 
 @fuzz(60)
 @given(st.lists(st.tuples(lists, st.booleans()), max_size=4))
-def test_header_blocks_of_the_library_without_a_table_are_read_in_any_order(
+def test_library_blocks_without_dynamic_table_decode_in_any_order(
     written: list[tuple[list[Field], bool]],
 ) -> None:
-    """Afterwards each block means the same wherever it stands; the size update that says so is read by both decoders."""
+    """Both decoders also accept the size update that disables the table."""
     encoder = hpack.Encoder()
     encoder.header_table_size = 0
     blocks = [encoder.encode(wanted, huffman=huffman) for wanted, huffman in written]
@@ -132,23 +127,24 @@ blocks = st.one_of(
 
 @fuzz(250)
 @given(blocks)
-def test_header_block_with_anything_in_it_is_read_as_the_library_reads_it_or_refused(block: bytes) -> None:
-    """No block means one thing to us and another to the library: fields are equal, or somebody refuses."""
+def test_arbitrary_block_decodes_as_in_the_library_or_is_rejected(block: bytes) -> None:
+    """If both decoders accept a block, they return the same fields."""
     ours = decoded(stateless(), block)
-    library = by_the_library(block)
+    library = library_decode(block)
     assert ours != "another error"
     if isinstance(ours, list) and isinstance(library, list):
         assert ours == library
     elif isinstance(ours, list):
-        # The library refuses size updates behind fields (§4.2), and more than two; to a table of size zero they mean nothing.
-        assert by_the_library(bytes_without_size_updates(block)) == ours
+        # The library rejects a size update after a field (RFC 7541 §4.2), and more than two updates. kvwire
+        # accepts them because they cannot affect a table of size zero.
+        assert library_decode(bytes_without_size_updates(block)) == ours
     if len(block) <= limits.HEADER_MEMO_ENTRY_SIZE_BYTES_MAX:
         again = stateless()
         assert decoded(again, block) == decoded(again, block) == ours
 
 
 def bytes_without_size_updates(block: bytes) -> bytes:
-    """The block without its updates of the table's size to zero."""
+    """Return the block without its dynamic table size updates."""
     kept = bytearray()
     position = 0
     while position < len(block):
@@ -167,15 +163,13 @@ def bytes_without_size_updates(block: bytes) -> bytes:
 
 @fuzz(100)
 @given(lists, lists, st.integers(0, 100))
-def test_header_block_that_is_remembered_is_read_as_if_it_were_not(
-    first: list[Field], second: list[Field], times: int
-) -> None:
-    """Remembering changes nothing, also when the memory of fields overflows in between."""
+def test_header_cache_does_not_change_decoding(first: list[Field], second: list[Field], times: int) -> None:
+    """This also holds when the field cache overflows between two blocks."""
     decoder = stateless()
-    one = b"".join(encode(*field) for field in first)
-    other = b"".join(encode(*field) for field in second)
+    first_block = b"".join(encode(*field) for field in first)
+    second_block = b"".join(encode(*field) for field in second)
     filler = b"".join(encode(b"x%d" % number, b"y") for number in range(times * 4))
-    for block, wanted in ((one, first), (other, second), (one, first)):
+    for block, wanted in ((first_block, first), (second_block, second), (first_block, first)):
         assert decoded(decoder, block) == wanted
         decoded(decoder, filler)
     assert len(decoder._fields) <= limits.HEADER_MEMO_ENTRIES_MAX
@@ -220,8 +214,8 @@ whole_requests = st.builds(
 
 @fuzz(150)
 @given(st.lists(st.one_of(request_fields, whole_requests), max_size=12))
-def test_heads_of_blocks_that_begin_alike_are_those_of_their_whole_lists(written: list[list[Field]]) -> None:
-    """Whatever came before on a connection, and is remembered: each head says what its own list says."""
+def test_cached_prefix_gives_same_headers_as_full_decoding(written: list[list[Field]]) -> None:
+    """The result must not depend on which blocks the connection has seen before."""
     decoder = stateless()
     for wanted in written:
         block = b"".join(encode(*field) for field in wanted)
@@ -247,10 +241,8 @@ def test_heads_of_blocks_that_begin_alike_are_those_of_their_whole_lists(written
 
 @fuzz(60)
 @given(st.integers(0, 600), st.integers(0, 200), st.booleans())
-def test_header_list_above_the_limit_is_refused_and_below_it_is_not(
-    count: int, size: int, is_stateless: bool
-) -> None:
-    """Both decoders count as SETTINGS_MAX_HEADER_LIST_SIZE does; far above it they end the connection."""
+def test_header_list_is_rejected_only_above_the_limit(count: int, size: int, is_stateless: bool) -> None:
+    """Sizes count as for SETTINGS_MAX_HEADER_LIST_SIZE. Far above it, a connection error is allowed."""
     written = [(b"name", b"v" * size)] * count
     block = b"".join(encode(*field) for field in written)
     outcome = decoded(stateless() if is_stateless else stateful(), block)
@@ -265,8 +257,8 @@ def test_header_list_above_the_limit_is_refused_and_below_it_is_not(
 @pytest.mark.parametrize("bits", range(4, 8))
 @fuzz(40)
 @given(st.integers(0, 2**28))
-def test_integer_of_any_prefix_is_read_back_by_us_and_by_the_library(bits: int, value: int) -> None:
-    """§5.1, in both directions."""
+def test_integer_encoding_matches_library_and_round_trips(bits: int, value: int) -> None:
+    """RFC 7541 §5.1 defines the encoding."""
     encoded = integer(value, bits)
     assert hpack.hpack.decode_integer(encoded, bits) == (value, len(encoded))
     assert encoded == bytes(hpack.hpack.encode_integer(value, bits))

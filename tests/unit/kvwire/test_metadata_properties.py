@@ -1,4 +1,4 @@
-"""gRPC's vocabulary: time-outs, percent-encoded messages, binary values; and header lists with anything in them."""
+"""Property tests of gRPC's header encodings: timeouts, status messages and metadata."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ pairs = st.one_of(
 
 @fuzz(100)
 @given(st.floats(min_value=1e-6, max_value=9e7))
-def test_timeout_that_is_sent_is_never_shorter_and_hardly_longer(seconds: float) -> None:
-    """A deadline that comes early is a wrong answer; the text has at most eight digits."""
+def test_encoded_timeout_rounds_up_only_slightly(seconds: float) -> None:
+    """Rounding down would expire a call early. The value has at most eight digits."""
     text = encode_timeout(seconds)
     assert len(text) <= 9
     read = decode_timeout(text)
@@ -48,8 +48,8 @@ def test_timeout_that_is_sent_is_never_shorter_and_hardly_longer(seconds: float)
 
 @fuzz(60)
 @given(st.floats(min_value=-1e15, max_value=1e15))
-def test_timeout_of_any_size_is_a_legal_text(seconds: float) -> None:
-    """Also deadlines that have passed, and three million years."""
+def test_any_timeout_encodes_to_a_valid_value(seconds: float) -> None:
+    """This includes negative timeouts and timeouts of millions of years."""
     read = decode_timeout(encode_timeout(seconds))
     assert read is not None
     assert read >= 0
@@ -57,8 +57,7 @@ def test_timeout_of_any_size_is_a_legal_text(seconds: float) -> None:
 
 @fuzz(100)
 @given(st.binary(max_size=12))
-def test_timeout_with_anything_in_it_is_seconds_or_none(value: bytes) -> None:
-    """Nothing but one to eight digits and a unit is a time-out."""
+def test_decode_timeout_accepts_only_up_to_eight_digits_and_a_unit(value: bytes) -> None:
     read = decode_timeout(value)
     legal = (
         2 <= len(value) <= 9 and value[:-1].isdigit() and value[-1:] in (b"H", b"M", b"S", b"m", b"u", b"n")
@@ -68,8 +67,8 @@ def test_timeout_with_anything_in_it_is_seconds_or_none(value: bytes) -> None:
 
 @fuzz(100)
 @given(st.text(max_size=60))
-def test_status_message_with_any_text_arrives_as_it_was(details: str) -> None:
-    """Percent-encoded, printable on its way; lone surrogates, which have no UTF-8, become question marks."""
+def test_status_message_round_trips(details: str) -> None:
+    """The encoding is printable ASCII. Lone surrogates have no UTF-8 form and become question marks."""
     value = encode_message(details)
     assert all(0x20 <= byte <= 0x7E for byte in value)
     assert decode_message(value) == details.encode("utf-8", "replace").decode()
@@ -77,15 +76,14 @@ def test_status_message_with_any_text_arrives_as_it_was(details: str) -> None:
 
 @fuzz(100)
 @given(st.binary(max_size=60))
-def test_status_message_with_any_bytes_is_shown_somehow(value: bytes) -> None:
-    """A badly encoded message is no reason to lose a status."""
+def test_status_message_with_any_bytes_decodes(value: bytes) -> None:
+    """A badly encoded message must not cause the status to be lost."""
     assert isinstance(decode_message(value), str)
 
 
 @fuzz(100)
 @given(st.lists(pairs, max_size=8))
-def test_metadata_of_any_pairs_arrive_in_their_order(written: list[tuple[str, str | bytes]]) -> None:
-    """Text as it was, bytes behind base64, through a header block."""
+def test_metadata_round_trips_in_order(written: list[tuple[str, str | bytes]]) -> None:
     fields = decoded(stateless(), encode_metadata(written))
     assert isinstance(fields, list)
     assert [tuple(pair) for pair in decode_metadata(fields)] == written
@@ -95,10 +93,8 @@ def test_metadata_of_any_pairs_arrive_in_their_order(written: list[tuple[str, st
 @given(
     st.lists(st.binary(max_size=20), min_size=1, max_size=4), st.lists(st.booleans(), min_size=4, max_size=4)
 )
-def test_binary_metadata_with_and_without_padding_are_read_alike(
-    values: list[bytes], padded: list[bool]
-) -> None:
-    """Peers may pad, and may join several values by commas."""
+def test_binary_metadata_decodes_with_or_without_padding(values: list[bytes], padded: list[bool]) -> None:
+    """Peers may also join several values with commas."""
     texts = [
         base64.b64encode(value) if pad else base64.b64encode(value).rstrip(b"=")
         for value, pad in zip(values, padded, strict=False)
@@ -134,8 +130,8 @@ values = st.one_of(
 
 @fuzz(200)
 @given(st.lists(st.tuples(names, values), max_size=10))
-def test_header_list_with_anything_in_it_makes_a_head(fields: list[tuple[bytes, bytes]]) -> None:
-    """Heads are made of whatever a peer sends; only their metadata may raise, and only ValueError."""
+def test_any_header_list_parses_without_raising(fields: list[tuple[bytes, bytes]]) -> None:
+    """Only reading the metadata may raise, and only a ValueError for a binary value."""
     for head in (RequestHeaders(fields), ResponseHead(fields)):
         try:
             assert all(isinstance(pair.key, str) for pair in head.metadata)
