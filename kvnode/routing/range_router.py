@@ -11,23 +11,21 @@ import itertools
 import operator
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.errors import Unavailable
-from kvnode.observability.stages import COLLECT, REPLY
+from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN
 from kvnode.routing.ranges import key_value, range_bounds
+from kvnode.routing.router import Router
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.read import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
-
-if TYPE_CHECKING:
-    from kvnode.routing.router import Router
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
@@ -55,7 +53,7 @@ class RangeRouter:
             else shards_of_prefix(request.prefix, self._router.map.shards)
         )
         if len(shards) > 1:
-            context.timeline.enter(COLLECT)
+            context.timeline.enter(SHARD_READS)
         each = context.untimed() if len(shards) > 1 else context
         parts = await asyncio.gather(*(self._prepare_part(shard, request, each) for shard in shards))
         for at, shard in enumerate(shards):
