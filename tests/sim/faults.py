@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
+from .aimed_faults import AIMED, BUSY_LEADER_DIES, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES, AimedFaults
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
@@ -24,7 +25,7 @@ WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE)
+ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE, *AIMED)
 """Where a scenario permits these, every run has them; the first two once, and of one node."""
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
@@ -56,6 +57,11 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
+    "failover": (BUSY_LEADER_DIES,),
+    "divergence": (LEADER_DIVERGES,),
+    "contention": (LEADER_STALLS,),
+    "absence": (MEMBER_MISSES_CHANGES,),
+    "paused-holders": (),
 }
 PLACES_BESIDES = {"backup": OF_BACKUPS, "access": OF_ACCESS, "restore": OF_BACKUPS, "everything": OF_BACKUPS + OF_ACCESS}
 """The places that only some scenarios reach."""
@@ -106,6 +112,7 @@ class Faults:
             "bits flip": self._bits_flip,
             **self.operators.actions(),
             **self.directories.actions(),
+            **AimedFaults(world, self.operators, lambda: self.running).actions(),
         }
 
     async def run(self) -> None:

@@ -30,8 +30,9 @@ STEP_MS_MAX = 501
 class Holders:
     """Processes that hold things."""
 
-    def __init__(self, world: World, clients: int) -> None:
-        """`clients`: how many live at a time."""
+    def __init__(self, world: World, clients: int, pause_probability: float = 0.0) -> None:
+        """`clients` processes live at a time. One that acquires a lock is paused beyond the TTL with `pause_probability`."""
+        self._pause_probability = pause_probability
         self._world, self._clients, self._rng = world, clients, world.loop.random("holders")
         self._numbers = itertools.count(1)
         self._groups: list[Group] = []
@@ -139,6 +140,9 @@ class Holders:
         async with lock:
             self._world.counts["contended locks acquired"] += is_contended
             self._on_acquired(name, lock)
+            if self._pause_probability and rng.random() < self._pause_probability:
+                self._world.outside(0.0, current_group().pause)
+                self._world.outside(TTL_S * rng.uniform(1.0, 1.5), current_group().resume)
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":

@@ -7,6 +7,7 @@ transaction needs two-phase commit.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
@@ -387,6 +388,22 @@ class Registers(Invariant):
             operations.append(all_with(self.prefix))
         rng.shuffle(operations)
         return operations
+
+
+class ContendedRegisters(Registers):
+    """Registers on which eventual writes often arrive between a transaction's vote and its end."""
+
+    count = (2, 4)
+
+    async def step(self, client: RecordedClient) -> None:
+        """Run a transaction, and write some of the keys eventually at the same time."""
+
+        async def put_soon(key: bytes) -> None:
+            await client.world.sleep(client.rng.expovariate(1 / 0.02))
+            await self._put_eventually(client, key, client.value(2))
+
+        record, *_ = await asyncio.gather(self._txn(client), *map(put_soon, client.rng.sample(self.keys, client.rng.randrange(3))))
+        self._known.update(record.reads)
 
 
 def executions(records: Sequence[Transaction]) -> tuple[int, int]:

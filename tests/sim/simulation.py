@@ -83,6 +83,11 @@ class Mix(NamedTuple):
     is_light: bool = False
     """Whether the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
+    is_contended: bool = False
+    """Whether all transactions use the same few keys, which also get many eventual writes."""
+    holder_pause_probability: float = 0.0
+    """The probability that a process is paused beyond its lock's TTL when it has acquired the lock."""
+    fault_time_s_max: float = 20.0
 
 
 _MIGRATION = Mix(watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True, think_time_factor=5.0)
@@ -97,6 +102,11 @@ MIXES = {
     "restore": _MIGRATION,
     "import": _MIGRATION,
     "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
+    "failover": Mix(fault_time_s_max=8.0),
+    "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
+    "contention": Mix(transactions=True, is_contended=True, is_light=True, fault_time_s_max=8.0),
+    "absence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=10.0),
+    "paused-holders": Mix(holders=3, holder_pause_probability=0.3, is_light=True, think_time_factor=5.0, fault_time_s_max=12.0),
 }
 MIGRATIONS = ("restore", "import")
 """The ways in which a second cluster takes over the data of a lost one. The second cluster goes through all phases."""
@@ -166,9 +176,9 @@ class Simulation:
         self.legacy: Legacy | None = None
         """The remains of the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
-        shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup") else (1, 2, 4))
+        shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup", "contention") else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2}.get(scenario, 0)
+        spares = rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2, "absence": 2}.get(scenario, 0)
         self.world = World(
             loop,
             trace,
@@ -191,7 +201,7 @@ class Simulation:
         clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
         steps_per_s = rng.choice((15.0, 30.0) if mix.is_light else (20.0, 60.0, 200.0))
         self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / steps_per_s)
-        self.transactions = TransactionWorkload(self.world, self.workload, always=mix.transactions)
+        self.transactions = TransactionWorkload(self.world, self.workload, always=mix.transactions, is_contended=mix.is_contended)
         if "transactions" in without:
             self.transactions.leave_out()
         self.sdk = SdkWorkload(
@@ -199,7 +209,7 @@ class Simulation:
         )
         self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums)
         self.watchers = Watchers(self.world, clients=mix.watchers)
-        self.holders = Holders(self.world, clients=mix.holders)
+        self.holders = Holders(self.world, clients=mix.holders, pause_probability=mix.holder_pause_probability)
         self.backups = Backups(self.world, self.transactions, mix.backup_pause_s_mean)
         self.queues = Queues(self.world)
         optional: tuple[tuple[object, Background], ...] = (
@@ -212,7 +222,7 @@ class Simulation:
         self._background = [workload for is_wanted, workload in optional if is_wanted]
         self._successor = legacy and Successor(self.world, legacy, migration == "import", self.holders, self.queues)
         self.releases = Releases(self.world, self.faults.operators)
-        self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
+        self.fault_time = rng.uniform(5.0, mix.fault_time_s_max) + 10.0 * (scenario == "expiry")
         if scenario in MIGRATIONS:
             self.fault_time /= 2
         election_s = self.world.config.election.timeout_ms_max / 1000

@@ -14,7 +14,7 @@ from kvapi.v1 import kv_pb2
 from kvclient.hashing import shard_of
 
 from .history import Outcome, Violation, check_acknowledged_applied
-from .invariants import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
+from .invariants import Bank, ContendedRegisters, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
 from .linearizability import check_linearizability
 from .recorded import RecordedClient, put
 from .serializability import Seen, Transactions, check_serializability, project
@@ -28,7 +28,7 @@ LAST_READS_MAX = 50
 class TransactionWorkload:
     """All clients of transactions. Those of eventual writes go through `workload`, which checks them."""
 
-    def __init__(self, world: World, workload: Workload, *, always: bool) -> None:
+    def __init__(self, world: World, workload: Workload, *, always: bool, is_contended: bool = False) -> None:
         rng = world.loop.random("transactions")
         shards = world.config.cluster.shards
         self.world, self.transactions = world, Transactions(world.loop.time)
@@ -47,6 +47,8 @@ class TransactionWorkload:
         more = world.loop.random("rows")
         if more.random() < 0.5:
             self.invariants.append(Rows(more, shards, world.namespace))
+        if is_contended:
+            self.invariants = [ContendedRegisters(rng, shards, self._put_eventually, world.namespace)]
         self._clients = [self._client(f"t{number + 1}") for number in range(rng.choice((1, 2, 4)))]
         self._at_once = rng.choice((1, 1, 3))
         self._pause_s_mean = world.think_time_factor * len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))

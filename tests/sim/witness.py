@@ -32,6 +32,7 @@ from .leader_promises import LeaderPromises
 from .lock_age import LockAge
 from .promises import Promises
 from .quorums import could_commit
+from .replica_promises import ReplicaPromises
 from .staleness import Staleness
 from .transaction_promises import TransactionPromises
 
@@ -101,6 +102,7 @@ class Witness:
         self.promises, self.transaction_promises = Promises(world), TransactionPromises(world)
         self.bounds, self.staleness, self.lock_age = BoundsPromises(world), Staleness(world), LockAge(world)
         self.leader_promises = LeaderPromises(world)
+        self.replica_promises = ReplicaPromises(world)
 
     def on_restored(self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]) -> None:
         """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
@@ -124,6 +126,8 @@ class Witness:
                 self.promises.check_given_up(sim, shard)
             sim.durable.on_write(records)
             write(records)
+            if records and sim.disk._failed is not None:
+                self._world.violate("a log write fails if its sync fails", f"{sim.name}: {sim.disk._failed}")
             self.promises.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(
@@ -187,6 +191,9 @@ class Witness:
                 # A restart would take the log's older entries for the snapshot's past (ADR 5).
                 self._world.violate("a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}")
             installed(index, term)
+            if (found := replica.raft.log.term(index)) != term:
+                message = f"{sim.name}, shard {replica.shard}: entry {index} has term {found}, the snapshot has {term}"
+                self._world.violate("the log continues an installed snapshot", message)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
 
@@ -195,6 +202,7 @@ class Witness:
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
         self.promises.watch(sim, replica)
         self.leader_promises.watch_replica(sim, replica)
+        self.replica_promises.watch_replica(sim, replica)
         self.transaction_promises.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)

@@ -44,7 +44,7 @@ MUTANTS = (
         "abort-when-in-doubt",
         "A coordinator that gets no answer from the anchor aborts, though COMMIT may be in its log (CockroachDB's ambiguous "
         "results are about this).",
-        ("transactions", "mixed", "partitions"),
+        ("contention", "transactions", "mixed", "partitions"),
         (
             Change(
                 "kvnode.transactions.shard_leaders",
@@ -248,7 +248,7 @@ MUTANTS = (
         "A transaction's writes take the place of the decision for that of the vote, where eventual writes are concerned: "
         "those "
         "that came between are undone or undo.",
-        ("transactions", "mixed"),
+        ("contention", "transactions", "mixed"),
         (
             Change(
                 "kvnode.shard.state_machine",

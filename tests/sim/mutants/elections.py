@@ -230,7 +230,7 @@ MUTANTS = (
         "disloyal-voters",
         "Voters that hear their leader vote for others all the same, while leases count on their loyalty (Raft, section "
         "6.4.1).",
-        ("partitions", "mixed"),
+        ("leases", "partitions", "mixed"),
         (
             Change(
                 CANDIDATE,

@@ -192,7 +192,7 @@ MUTANTS = (
     Mutant(
         "eventual-writes-pass-read-locks",
         "An eventual write waits for a transaction that writes its key, and not for one that has read it.",
-        ("transactions", "mixed"),
+        ("contention", "transactions", "mixed"),
         (
             Change(
                 MACHINE,

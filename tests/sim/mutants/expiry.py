@@ -7,8 +7,8 @@ from .mutant import Change, Mutant
 EXPIRY = "kvnode.shard.expiry"
 
 
-def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
-    return Mutant(name, story, ("expiry",), (Change(module, old, new),))
+def _mutant(name: str, story: str, module: str, old: str, new: str, scenario: str = "expiry") -> Mutant:
+    return Mutant(name, story, (scenario,), (Change(module, old, new),))
 
 
 MUTANTS = (
@@ -98,5 +98,6 @@ MUTANTS = (
         "kvclient._async.renewals",
         "        lease.is_provisional = False\n",
         "",
+        scenario="paused-holders",
     ),
 )

@@ -73,7 +73,7 @@ MUTANTS = (
         "strange-leaders-refused",
         "A follower that was away while the voters changed refuses the new leader, whom it does not know: it never hears of "
         "the change, though a majority lives (etcd issue 3699).",
-        ("members",),
+        ("absence", "members"),
         (
             Change(
                 "kvnode.protocol.raft.validation",

@@ -133,7 +133,7 @@ MUTANTS = (
     Mutant(
         "entries-kept-behind-snapshot",
         "A snapshot that the log contradicts leaves the log's later entries in place (ScyllaDB issue 9965 discusses it).",
-        ("partitions", "crashes", "mixed"),
+        ("divergence", "partitions", "crashes", "mixed"),
         (
             Change(
                 LOG,

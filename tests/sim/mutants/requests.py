@@ -90,7 +90,7 @@ MUTANTS = (
     Mutant(
         "forwarded-write-sent-again",
         "A node that forwarded a write and lost the other node sends it once more: it may be executed twice.",
-        ("partitions", "crashes", "mixed"),
+        ("failover", "partitions", "crashes", "mixed"),
         (
             Change(
                 "kvnode.routing.router",

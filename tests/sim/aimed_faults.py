@@ -1,0 +1,97 @@
+"""Faults of the focused scenarios. Each one creates a situation that faults at random nodes and moments rarely produce."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from kvapi.v1 import kv_pb2
+from kvnode.errors import KvnodeError
+
+from .client import Client
+from .invariants import spread
+from .machine import SimNode
+from .network import LinkQuality
+from .operators import Operators
+from .transaction_promises import ANYBODYS
+from .world import World
+
+BUSY_LEADER_DIES = "busy leader dies"
+LEADER_DIVERGES = "leader diverges"
+LEADER_STALLS = "leader's log stalls"
+MEMBER_MISSES_CHANGES = "member misses changes"
+AIMED = (BUSY_LEADER_DIES, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES)
+
+
+class AimedFaults:
+    """Faults that choose their node or their moment by the state of the cluster. Each one ends before the next begins."""
+
+    def __init__(self, world: World, operators: Operators, is_running: Callable[[], bool]) -> None:
+        self._world = world
+        self._operators = operators
+        self._is_running = is_running
+        self._rng = world.loop.random("aimed faults")
+
+    def actions(self) -> dict[str, Callable[[SimNode], Awaitable[None]]]:
+        """Return the faults by name."""
+        return {
+            BUSY_LEADER_DIES: self._kill_busy_leader,
+            LEADER_DIVERGES: self._let_leader_diverge,
+            LEADER_STALLS: self._stall_leader,
+            MEMBER_MISSES_CHANGES: self._change_members_without,
+        }
+
+    async def _busy_leader(self) -> SimNode | None:
+        """Slow the network down, and wait for a leader with proposals in flight. Return None if the faults end first."""
+        self._world.network.set_quality(LinkQuality(latency_s_mean=self._rng.choice((0.002, 0.01))))
+        while self._is_running():
+            await self._world.sleep(self._rng.uniform(0.0, 0.02))
+            for sim in self._world.live():
+                if sim.node is not None and any(one.is_leader and one.waiting for one in sim.node.replicas.values()):
+                    return sim
+        return None
+
+    async def _kill_busy_leader(self, _: SimNode) -> None:
+        """Kill a leader whose writes in flight may still be committed by its successor."""
+        if sim := await self._busy_leader():
+            sim.kill()
+            await self._world.sleep(self._rng.uniform(0.01, 0.5))
+            sim.start()
+
+    async def _stall_leader(self, _: SimNode) -> None:
+        """Stall a leader's log, so that deadlines pass while entries are being committed."""
+        if (sim := await self._busy_leader()) and (worker := sim.log_worker) and (group := sim.group):
+            worker.hang()
+            await self._world.sleep(self._rng.uniform(0.05, 0.6))
+            if not group.killed:
+                group.run(worker.recover)
+
+    async def _let_leader_diverge(self, _: SimNode) -> None:
+        """Isolate a leader under a burst of writes, so that its uncommitted entries reach beyond its successor's snapshot."""
+        world = self._world
+        if not world.witness.leading:
+            return
+        shard, (name, _term) = self._rng.choice(sorted(world.witness.leading.items()))
+        world.network.partition([name], [other for other in world.nodes if other != name])
+        client = Client(world, "burst", self._rng)
+        client.home = name
+        key = spread(b"burst", shard + 1, world.config.cluster.shards)[shard]
+
+        async def put() -> None:
+            with suppress(KvnodeError):
+                await client.ask(kv_pb2.PutRequest(key=key, value=ANYBODYS), 0.5)
+
+        for _number in range(self._rng.choice((30, 100, 200))):
+            world.loop.create_task(put(), name="burst")
+        await world.sleep(self._rng.uniform(2.0, 5.0))
+        world.network.heal()
+
+    async def _change_members_without(self, absent: SimNode) -> None:
+        """Isolate a member while nodes join and others are drained, so that it does not know the leaders when it returns."""
+        world = self._world
+        actions = self._operators.actions()
+        world.network.partition([absent.name], [name for name in world.nodes if name != absent.name])
+        while self._is_running():
+            others = [sim for sim in world.live() if sim is not absent]
+            await actions[self._rng.choice(("node joins", "node joins", "node is drained"))](self._rng.choice(others))
+            await world.sleep(self._rng.uniform(0.1, 1.0))
