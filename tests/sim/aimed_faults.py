@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import cluster_pb2, kv_pb2
 from kvnode.errors import KvnodeError
 
 from .client import Client
@@ -17,10 +17,11 @@ from .transaction_promises import ANYBODYS
 from .world import World
 
 BUSY_LEADER_DIES = "busy leader dies"
+LEADER_LOSES_ACKS = "leader loses acknowledgements"
 LEADER_DIVERGES = "leader diverges"
 LEADER_STALLS = "leader's log stalls"
 MEMBER_MISSES_CHANGES = "member misses changes"
-AIMED = (BUSY_LEADER_DIES, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES)
+AIMED = (BUSY_LEADER_DIES, LEADER_LOSES_ACKS, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES)
 
 
 class AimedFaults:
@@ -36,6 +37,7 @@ class AimedFaults:
         """Return the faults by name."""
         return {
             BUSY_LEADER_DIES: self._kill_busy_leader,
+            LEADER_LOSES_ACKS: self._cut_links_to_leader,
             LEADER_DIVERGES: self._let_leader_diverge,
             LEADER_STALLS: self._stall_leader,
             MEMBER_MISSES_CHANGES: self._change_members_without,
@@ -57,6 +59,15 @@ class AimedFaults:
             sim.kill()
             await self._world.sleep(self._rng.uniform(0.01, 0.5))
             sim.start()
+
+    async def _cut_links_to_leader(self, _: SimNode) -> None:
+        """Cut the links to a busy leader. Its entries reach the followers, but it does not learn whether they are committed."""
+        if sim := await self._busy_leader():
+            for name in self._world.nodes:
+                if name != sim.name:
+                    self._world.network.cut(name, sim.name)
+            await self._world.sleep(self._rng.uniform(2.0, 6.0))
+            self._world.network.heal()
 
     async def _stall_leader(self, _: SimNode) -> None:
         """Stall a leader's log, so that deadlines pass while entries are being committed."""
@@ -87,11 +98,21 @@ class AimedFaults:
         world.network.heal()
 
     async def _change_members_without(self, absent: SimNode) -> None:
-        """Isolate a member while nodes join and others are drained, so that it does not know the leaders when it returns."""
+        """Isolate a member while shards get more voters and new leaders, which it does not know when it returns."""
         world = self._world
-        actions = self._operators.actions()
         world.network.partition([absent.name], [name for name in world.nodes if name != absent.name])
+        await self._operators.actions()["node joins"](absent)
+        request = cluster_pb2.ChangeMembersRequest(copies=world.config.cluster.replication_factor + 2)
+        while self._is_running() and not await self._operators.ask(request):
+            await world.sleep(0.1)
         while self._is_running():
-            others = [sim for sim in world.live() if sim is not absent]
-            await actions[self._rng.choice(("node joins", "node joins", "node is drained"))](self._rng.choice(others))
-            await world.sleep(self._rng.uniform(0.1, 1.0))
+            await self._operators.actions()["node joins"](absent)
+            await world.sleep(self._rng.uniform(0.5, 1.5))
+            if leaders := sorted(name for name, _term in world.witness.leading.values() if name != absent.name):
+                sim = world.nodes[self._rng.choice(leaders)]
+                sim.kill()
+                world.outside(self._rng.uniform(0.01, 0.5), self._restart, sim)
+
+    def _restart(self, sim: SimNode) -> None:
+        if self._is_running():
+            sim.start()

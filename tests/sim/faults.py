@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from .aimed_faults import AIMED, BUSY_LEADER_DIES, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES, AimedFaults
+from .aimed_faults import (
+    AIMED,
+    BUSY_LEADER_DIES,
+    LEADER_DIVERGES,
+    LEADER_LOSES_ACKS,
+    LEADER_STALLS,
+    MEMBER_MISSES_CHANGES,
+    AimedFaults,
+)
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
@@ -58,6 +66,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
     "failover": (BUSY_LEADER_DIES,),
+    "lost-acks": (LEADER_LOSES_ACKS,),
     "divergence": (LEADER_DIVERGES,),
     "contention": (LEADER_STALLS,),
     "absence": (MEMBER_MISSES_CHANGES,),

@@ -402,7 +402,9 @@ class ContendedRegisters(Registers):
             await client.world.sleep(client.rng.expovariate(1 / 0.02))
             await self._put_eventually(client, key, client.value(2))
 
-        record, *_ = await asyncio.gather(self._txn(client), *map(put_soon, client.rng.sample(self.keys, client.rng.randrange(3))))
+        record, *_ = await asyncio.gather(
+            self._txn(client), *map(put_soon, client.rng.sample(self.keys, client.rng.randrange(3)))
+        )
         self._known.update(record.reads)
 
 

@@ -103,9 +103,10 @@ MIXES = {
     "import": _MIGRATION,
     "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
     "failover": Mix(fault_time_s_max=8.0),
+    "lost-acks": Mix(is_light=True, fault_time_s_max=8.0),
     "divergence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=8.0),
     "contention": Mix(transactions=True, is_contended=True, is_light=True, fault_time_s_max=8.0),
-    "absence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=10.0),
+    "absence": Mix(is_light=True, think_time_factor=5.0, fault_time_s_max=15.0),
     "paused-holders": Mix(holders=3, holder_pause_probability=0.3, is_light=True, think_time_factor=5.0, fault_time_s_max=12.0),
 }
 MIGRATIONS = ("restore", "import")
@@ -178,7 +179,9 @@ class Simulation:
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup", "contention") else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2, "absence": 2}.get(scenario, 0)
+        spares = (
+            rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2, "absence": 2}.get(scenario, 0)
+        )
         self.world = World(
             loop,
             trace,
@@ -201,7 +204,9 @@ class Simulation:
         clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
         steps_per_s = rng.choice((15.0, 30.0) if mix.is_light else (20.0, 60.0, 200.0))
         self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / steps_per_s)
-        self.transactions = TransactionWorkload(self.world, self.workload, always=mix.transactions, is_contended=mix.is_contended)
+        self.transactions = TransactionWorkload(
+            self.world, self.workload, always=mix.transactions, is_contended=mix.is_contended
+        )
         if "transactions" in without:
             self.transactions.leave_out()
         self.sdk = SdkWorkload(

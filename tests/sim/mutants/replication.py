@@ -193,7 +193,7 @@ MUTANTS = (
     Mutant(
         "deposed-leader-says-no",
         "A deposed leader calls what is in its log refused, though another replica may bring it back.",
-        ("partitions", "crashes", "mixed"),
+        ("lost-acks", "partitions", "crashes", "mixed"),
         (
             Change(
                 REPLICA,
