@@ -40,7 +40,7 @@ class ReplicaPromises:
         self._watch_history(where, replica.machine.events)
 
     def _watch_votes(self, where: str, raft: Any) -> None:
-        """Check the answers to candidates of later terms. A wrong grant breaks a lease, and a wrong refusal blocks elections."""
+        """Check the answers to new candidates. A wrong grant breaks a lease, and a wrong refusal blocks elections."""
         on_lead = raft.on_lead
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
