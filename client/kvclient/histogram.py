@@ -16,6 +16,8 @@ from kvapi.v1 import observability_pb2
 
 VALUE_US_MAX: Final = (1 << 36) - 1
 """Nineteen hours; what takes longer counts as that."""
+BUCKET_MAX: Final = 1023
+"""The bucket of `VALUE_US_MAX`."""
 
 
 def rank(count: int, percent: float) -> int:
@@ -29,13 +31,24 @@ def rank(count: int, percent: float) -> int:
 class Histogram:
     """Counts durations in whole microseconds."""
 
-    __slots__ = ("count", "counts", "max_us", "min_us", "sum_us")
+    __slots__ = ("_counts", "count", "max_us", "min_us", "sum_us")
 
     def __init__(self) -> None:
-        self.counts: dict[int, int] = {}
-        """Bucket -> how many."""
+        self._counts: list[int] = []
+        """The count of each bucket up to the highest one used. A dict would grow for hours, with each rare duration."""
         self.count = self.sum_us = self.max_us = 0
         self.min_us = VALUE_US_MAX
+
+    @property
+    def counts(self) -> dict[int, int]:
+        """Return a new dict with the count of each bucket that is not empty, in ascending order of the buckets."""
+        return {bucket: count for bucket, count in enumerate(self._counts) if count}
+
+    def _increase(self, bucket: int, count: int) -> None:
+        counts = self._counts
+        if bucket >= len(counts):
+            counts.extend([0] * (bucket + 1 - len(counts)))
+        counts[bucket] += count
 
     def record(self, value_us: int) -> None:
         """Count one duration; a negative one (clocks differ) counts as 0."""
@@ -46,8 +59,7 @@ class Histogram:
                 value_us = VALUE_US_MAX
             shift = value_us.bit_length() - 6
             bucket = (shift << 5) + (value_us >> shift)
-        counts = self.counts
-        counts[bucket] = counts.get(bucket, 0) + 1
+        self._increase(bucket, 1)
         self.count += 1
         self.sum_us += value_us
         if value_us > self.max_us:
@@ -58,7 +70,7 @@ class Histogram:
     def add(self, other: Histogram) -> None:
         """Count everything that `other` counted, too."""
         for bucket, count in other.counts.items():
-            self.counts[bucket] = self.counts.get(bucket, 0) + count
+            self._increase(bucket, count)
         self.count += other.count
         self.sum_us += other.sum_us
         self.max_us = max(self.max_us, other.max_us)
@@ -67,11 +79,12 @@ class Histogram:
     def since(self, earlier: Histogram) -> Histogram:
         """What was counted after `earlier`, a former state of this one; least and greatest by its buckets."""
         later = Histogram()
+        before = earlier.counts
         for bucket, count in self.counts.items():
-            more = count - earlier.counts.get(bucket, 0)
+            more = count - before.get(bucket, 0)
             if more > 0:
-                later.counts[bucket] = more
-        later.count = sum(later.counts.values())
+                later._increase(bucket, more)
+        later.count = sum(later._counts)
         later.sum_us = max(self.sum_us - earlier.sum_us, 0)
         if later.count:
             later.min_us = max(lower_bound(min(later.counts)), self.min_us)
@@ -81,7 +94,7 @@ class Histogram:
     def copy(self) -> Histogram:
         """The same counts, on their own."""
         copied = Histogram()
-        copied.counts = self.counts.copy()
+        copied._counts = self._counts.copy()
         copied.count, copied.sum_us = self.count, self.sum_us
         copied.max_us, copied.min_us = self.max_us, self.min_us
         return copied
@@ -98,8 +111,8 @@ class Histogram:
         if wanted >= self.count:
             return self.max_us
         seen = 0
-        for bucket in sorted(self.counts):
-            seen += self.counts[bucket]
+        for bucket, count in enumerate(self._counts):
+            seen += count
             if seen >= wanted:
                 middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
                 return min(max(middle, self.min_us), self.max_us)
@@ -107,30 +120,33 @@ class Histogram:
 
     def cumulative(self, bounds_us: Iterable[int]) -> Iterator[int]:
         """How many are at most each of the growing bounds, by whole buckets: what a Prometheus histogram shows."""
-        buckets, seen, at = sorted(self.counts), 0, 0
+        counts, seen, at = self._counts, 0, 0
         for bound in bounds_us:
-            while at < len(buckets) and lower_bound(buckets[at] + 1) - 1 <= bound:
-                seen += self.counts[buckets[at]]
+            while at < len(counts) and lower_bound(at + 1) - 1 <= bound:
+                seen += counts[at]
                 at += 1
             yield seen
 
     def to_pb(self) -> observability_pb2.Histogram:
         """As it travels."""
-        buckets = sorted(self.counts)
+        counts = self.counts
         return observability_pb2.Histogram(
             count=self.count,
             sum_us=self.sum_us,
             min_us=self.min_us if self.count else 0,
             max_us=self.max_us,
-            buckets=buckets,
-            counts=[self.counts[bucket] for bucket in buckets],
+            buckets=list(counts),
+            counts=list(counts.values()),
         )
 
     @classmethod
     def from_pb(cls, message: observability_pb2.Histogram) -> Histogram:
-        """From another process. Raises ValueError when its lists have different lengths."""
+        """From another process. Raises ValueError when its lists have different lengths, or a bucket does not exist."""
         histogram = cls()
-        histogram.counts = dict(zip(message.buckets, message.counts, strict=True))
+        for bucket, count in zip(message.buckets, message.counts, strict=True):
+            if not 0 <= bucket <= BUCKET_MAX:
+                raise ValueError(f"the histogram has the bucket {bucket}, but buckets range from 0 to {BUCKET_MAX}")
+            histogram._increase(bucket, count)
         histogram.count, histogram.sum_us, histogram.max_us = message.count, message.sum_us, message.max_us
         histogram.min_us = message.min_us if message.count else VALUE_US_MAX
         return histogram

@@ -45,7 +45,12 @@ class FollowerAppend:
     """A follower holds everything up to an index."""
 
     def __init__(self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming) -> None:
-        self.index, self.sent, self.answered, self.timing = index, sent, answered, timing
+        self.index, self.sent, self.answered = index, sent, answered
+        # The fields are copied, because a part of a protobuf message keeps the memory of the whole response.
+        self.total_us = timing.total_us
+        self.log_queue_us = timing.log_queue_us
+        self.log_write_us = timing.log_write_us
+        self.fsync_us = timing.fsync_us
 
 
 class _Memory:

@@ -116,15 +116,15 @@ class Spans:
         return self._span(stage.name, span, parent, stage.start, stage.end, attributes)
 
     def _append(self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool) -> ReadableSpan:
-        timing, whole_us = append.timing, int((append.answered - append.sent) * 1e6)
+        whole_us = int((append.answered - append.sent) * 1e6)
         attributes = {
             "kvnode.node": peer,
             "kvnode.quorum": is_decisive,
-            "kvnode.append.total_us": timing.total_us,
-            "kvnode.append.network_us": max(whole_us - timing.total_us, 0),
-            "kvnode.append.log_queue_us": timing.log_queue_us,
-            "kvnode.append.log_write_us": timing.log_write_us,
-            "kvnode.append.fsync_us": timing.fsync_us,
+            "kvnode.append.total_us": append.total_us,
+            "kvnode.append.network_us": max(whole_us - append.total_us, 0),
+            "kvnode.append.log_queue_us": append.log_queue_us,
+            "kvnode.append.log_write_us": append.log_write_us,
+            "kvnode.append.fsync_us": append.fsync_us,
         }
         return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
 

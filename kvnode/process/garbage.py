@@ -1,7 +1,7 @@
 """Runs Python's cyclic garbage collector by time, because a node's allocations hardly ever trigger a full collection.
 
-Closed connections, ended watches and replicas that moved away are cycles, and are usually in an old generation by then. They
-hold far more memory than their number of objects suggests, such as TLS buffers and a shard's log entries.
+Failed requests and replicas that moved away are cycles, and are often in an old generation by then. They hold far more memory
+than their number of objects suggests, such as a shard's log entries.
 """
 
 from __future__ import annotations

@@ -55,29 +55,32 @@ class Journal(Generic[Event]):
                 if number >= self._next:
                     found[number] = data
                     self._next = number + 1
-            self._events: deque[tuple[int, Event]] = deque(maxlen=limits.EVENTS_KEPT)
-            self._events.extend((number, self._decode(data)) for number, data in found.items())
+            self._events: deque[tuple[int, bytes]] = deque(found.items(), maxlen=limits.EVENTS_KEPT)
+            """The events are kept serialized, because each protobuf message has an arena of its own in the C heap."""
+            for data in found.values():
+                self._decode(data)  # A damaged event must fail the start, and not a later read.
 
     def __iter__(self) -> Iterator[Event]:
         """The events, the oldest first."""
-        return (event for _, event in self._events)
+        return (self._decode(data) for _, data in self._events)
 
     def __reversed__(self) -> Iterator[Event]:
         """The events, the latest first."""
-        return (event for _, event in reversed(self._events))
+        return (self._decode(data) for _, data in reversed(self._events))
 
     def append(self, event: Event) -> None:
         """Records an event. It is on disk with the next batch of the log."""
-        self._events.append((self._next, event))
-        self._driver.write_node_record(NodeRecord(self._kind.record, NUMBER.pack(self._next) + event.SerializeToString()))
+        data = event.SerializeToString()
+        self._events.append((self._next, data))
+        self._driver.write_node_record(NodeRecord(self._kind.record, NUMBER.pack(self._next) + data))
         self._next += 1
 
     def rows(self) -> list[tuple[bytes, bytes | None]]:
         """For the next flush: rows of the events that the store does not have, and deletions of those that are too many."""
         rows: list[tuple[bytes, bytes | None]] = []
-        for number, event in self._events:
+        for number, data in self._events:
             if number >= self._flushed:
-                rows.append((self._key(number), event.SerializeToString()))
+                rows.append((self._key(number), data))
         for number in range(max(0, self._flushed - limits.EVENTS_KEPT), min(self._flushed, self._next - limits.EVENTS_KEPT)):
             rows.append((self._key(number), None))
         self._in_flush = self._next

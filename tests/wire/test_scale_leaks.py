@@ -20,6 +20,8 @@ import grpc
 import pytest
 
 import kvwire
+from kvwire.core.connection import Connection
+from kvwire.core.link import Link
 from tests.wire.certificates import authority
 from tests.wire.clock import eventually, guard_s
 from tests.wire.pairs import (
@@ -203,6 +205,31 @@ async def test_closed_connection_frees_its_tls_state_without_the_garbage_collect
         async with kvwire.secure_channel(f"127.0.0.1:{port}", trust, options) as channel:
             await soon(channel.channel_ready())
         await eventually(lambda: states[0]() is None)
+    finally:
+        await server.stop(0)
+
+
+@pytest.mark.usefixtures("virtual_clock", "_no_garbage_collector")
+async def test_closed_connection_is_freed_without_the_garbage_collector() -> None:
+    """Both ends are freed, also after a streaming call, which refers to its connection."""
+
+    def count() -> int:
+        return sum(issubclass(type(one), (Connection, Link, kvwire.ServerCall)) for one in gc.get_objects())
+
+    async def first(requests: AsyncIterator[bytes], context: Context) -> bytes:
+        return await anext(requests)
+
+    server = kvwire.server()
+    server.add_registered_method_handlers("Test", {"First": grpc.stream_unary_rpc_method_handler(first)})
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    gc.collect()
+    before = count()
+    try:
+        async with kvwire.insecure_channel(f"127.0.0.1:{port}") as channel:
+            assert await soon(channel.stream_unary("/Test/First")(iter([b"x"]))) == b"x"
+            assert count() > before
+        await eventually(lambda: count() <= before)
     finally:
         await server.stop(0)
 

@@ -118,8 +118,8 @@ def percentile_path(histogram: Histogram, across: Nines, down: Log, height: int)
     """The line of one distribution, as a path: up to its longest request, which is as rare as it can tell."""
     points = [(0.0, float(histogram.min_us))]
     seen = 0
-    for bucket in sorted(histogram.counts):
-        seen += histogram.counts[bucket]
+    for bucket, held in histogram.counts.items():
+        seen += held
         middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
         longer = max(histogram.count - seen, 1)
         points.append((100 * (1 - longer / histogram.count), min(max(middle, histogram.min_us), histogram.max_us)))

@@ -11,6 +11,7 @@ from kvwire.core.frames import PREFACE
 from kvwire.core.header_block import Field, HeadersTooLarge
 from kvwire.core.headers import ResponseHead
 from kvwire.core.memory import Memory
+from kvwire.core.output import nothing
 
 if TYPE_CHECKING:
     from kvwire.client.stream import ClientStream
@@ -93,3 +94,8 @@ class ClientConnection(Connection["ClientStream"]):
     def lose(self, why: str) -> None:
         """The connection is over: every stream is told, and the server's last words."""
         super().lose(f"{why} ({self.goodbye})" if self.goodbye else why)
+
+    def release(self) -> None:
+        """See `Connection.release`."""
+        super().release()
+        self._on_change = nothing

@@ -40,7 +40,7 @@ from kvwire.core.frames import (
 from kvwire.core.header_block import BLOCK_WORK, Field, HeaderDecoder, HeadersTooLarge
 from kvwire.core.large_messages import LargeMessages
 from kvwire.core.memory import Memory
-from kvwire.core.output import Output
+from kvwire.core.output import Output, nothing
 from kvwire.core.rate_limits import RateLimits
 from kvwire.core.scheduler import Scheduler
 from kvwire.core.stream import Stream
@@ -449,3 +449,14 @@ class Connection(Output, Generic[AnyStream]):
         self.hold(-self.held)
         self.holds_nothing = True
         self.wants_output()
+
+    def release(self) -> None:
+        """Break the reference cycles of a lost connection, so that it is freed without a garbage collection.
+
+        This is not a part of `lose`, because that may be called while a frame is being parsed.
+        """
+        self.wants_output = nothing
+        self.must_write = nothing
+        self._handlers.clear()
+        self._decoder.release()
+        self.scheduler.release()

@@ -19,6 +19,7 @@ from hpack.table import HeaderTable
 
 from kvwire.core import limits
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
+from kvwire.core.output import released
 
 Field = tuple[bytes, bytes]
 STATIC: Final = tuple((bytes(name), bytes(value)) for name, value in HeaderTable.STATIC_TABLE)
@@ -104,6 +105,10 @@ class HeaderDecoder:
         self._fields.clear()
         self._beginnings.clear()
         self._sizes.clear()
+
+    def release(self) -> None:
+        """Drop the reference to the owner. No block can be read afterwards."""
+        self._make = released
 
     def read(self, block: bytes) -> tuple[Head, int]:
         """What is made of a block that is not among `blocks`, and what that cost, in work. What it begins with may be

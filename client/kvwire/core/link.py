@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from kvwire.core import limits
 from kvwire.core.connection import Connection
+from kvwire.core.output import nothing
 
 KEEPALIVE_PAYLOAD = b"kvwire/k"
 """Of the pings that ask whether the peer lives."""
@@ -101,7 +102,9 @@ class Link(asyncio.Protocol):
         self._finish()
         self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
-        # The link and its connection refer to each other, so they stay until a garbage collection. The TLS state need not.
+        # Without reference cycles, the link, its connection and the TLS state are freed without a garbage collection.
+        self.connection.release()
+        self._on_made = self._on_lost = nothing
         self.transport = None
 
     def pause_writing(self) -> None:

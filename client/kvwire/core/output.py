@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NoReturn
 
 from kvwire.core import frames, limits
 
@@ -11,17 +11,22 @@ VIEWED_BYTES_MIN: Final = 4 * limits.KIB
 """A part below this is copied: that is cheaper than a part of its own."""
 
 
-def _nothing() -> None:
-    return None
+def nothing(*_: object) -> None:
+    """Stand in for a callback that is not set."""
+
+
+def released(*_: object) -> NoReturn:
+    """Stand in for a callback that only the parser uses, after `Connection.release`."""
+    raise RuntimeError("the connection is closed")
 
 
 class Output:
     """The outward half of a connection, beneath its streams."""
 
     def __init__(self) -> None:
-        self.wants_output: Callable[[], None] = _nothing
+        self.wants_output: Callable[[], None] = nothing
         """Called when there is something to take, after nothing was."""
-        self.must_write: Callable[[], None] = _nothing
+        self.must_write: Callable[[], None] = nothing
         """Called when so much is to be taken that it should not become more."""
         self.is_writable = True
         """Whether DATA may be put: the socket takes it."""

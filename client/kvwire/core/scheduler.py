@@ -20,7 +20,7 @@ class Scheduler:
     __slots__ = ("_connection", "_is_wanted", "_waiting", "wants_turn")
 
     def __init__(self, connection: Connection[Any]) -> None:
-        self._connection = connection
+        self._connection: Connection[Any] | None = connection
         self._waiting: dict[Stream[Any], None] = {}
         self._is_wanted = False
         self.wants_turn: Callable[[], None] | None = None
@@ -34,6 +34,11 @@ class Scheduler:
         """A stream is closed."""
         self._waiting.pop(stream, None)
 
+    def release(self) -> None:
+        """Drop the references to the connection and its link. Nothing is sent afterwards."""
+        self._connection = None
+        self.wants_turn = None
+
     def go_on(self) -> None:
         """It is this connection's turn again."""
         self._is_wanted = False
@@ -42,6 +47,8 @@ class Scheduler:
     def pump(self) -> None:
         """Sends what can be sent now, unless the connection has to wait for its turn."""
         connection, waiting, pumped = self._connection, self._waiting, 0
+        if connection is None:
+            return
         while waiting and connection.send_window > 0 and connection.is_writable and not self._is_wanted:
             if pumped >= PUMPS_PER_TURN and self.wants_turn is not None:
                 self._is_wanted = True

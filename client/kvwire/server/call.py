@@ -269,6 +269,7 @@ class ServerCall(Stream["ServerConnection"]):
         self._is_settled = True
         if self.inbox is not None:
             self.inbox.clear()
+            self.inbox = None  # It refers to the call, which would be a reference cycle.
         if self.drained is not None:
             self.on_writable()
         if self.task is None and self.callbacks is not None:

@@ -12,6 +12,7 @@ from kvwire.core.frames import PREFACE, ProtocolError
 from kvwire.core.header_block import Field, HeadersTooLarge
 from kvwire.core.headers import RequestHead
 from kvwire.core.memory import Memory
+from kvwire.core.output import nothing, released
 from kvwire.core.stream import CONTENT_OF_WRONG_LENGTH
 from kvwire.server.responses import Shedding
 
@@ -169,6 +170,12 @@ class ServerConnection(Connection["ServerCall"]):
         if self._look is not None:
             self._look.cancel()
         super().lose(why)
+
+    def release(self) -> None:
+        """See `Connection.release`."""
+        super().release()
+        self._accept = released
+        self.on_drained = nothing
 
     def _on_pinged(self) -> None:
         if self.has_sent:  # Who gets data may measure the connection by pings.

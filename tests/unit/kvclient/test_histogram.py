@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvapi.v1 import observability_pb2
 from kvclient.histogram import VALUE_US_MAX, Histogram, lower_bound, merged, rank, summarize
 
 durations = st.lists(st.integers(min_value=0, max_value=VALUE_US_MAX), max_size=200)
@@ -76,3 +78,25 @@ def test_record_of_a_negative_duration_counts_as_nothing() -> None:
     """Clocks of two processes differ: a duration between them may seem negative."""
     histogram = histogram_of([-5])
     assert (histogram.count, histogram.min_us, histogram.sum_us) == (1, 0, 0)
+
+
+def test_durations_below_the_longest_take_no_more_memory() -> None:
+    """A node has hundreds of histograms, and hits their rare buckets only over hours. That must not look like a leak."""
+    histogram = histogram_of([1_000_000])
+    values = range(0, 1_000_000, 500)
+    tracemalloc.start()
+    try:
+        for value in values:
+            histogram.record(value)
+        grown_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert grown_bytes < 1_024
+
+
+def test_from_pb_rejects_a_bucket_that_no_duration_has() -> None:
+    """The number of a bucket decides how much memory the histogram takes."""
+    (last,) = histogram_of([VALUE_US_MAX]).counts
+    assert Histogram.from_pb(observability_pb2.Histogram(count=1, buckets=[last], counts=[1])).counts == {last: 1}
+    with pytest.raises(ValueError, match="bucket"):
+        Histogram.from_pb(observability_pb2.Histogram(count=1, buckets=[last + 1], counts=[1]))

@@ -198,4 +198,4 @@ def test_appends_of_an_entry_name_each_follower_that_answered(watch: Watch) -> N
     watch.at(3).on_append(SHARD, "n3", 6, 1.0, timing)
     (found,) = watch.times.appends_of(SHARD, INDEX).items()
     assert found[0] == "n2"
-    assert (found[1].sent, found[1].answered, found[1].timing.fsync_us) == (1.0, 2, 700)
+    assert (found[1].sent, found[1].answered, found[1].fsync_us) == (1.0, 2, 700)

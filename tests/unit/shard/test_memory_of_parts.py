@@ -11,11 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from kvapi.v1 import gossip_pb2, replication_pb2
+from kvapi.v1 import cluster_pb2, gossip_pb2, replication_pb2
+from kvnode import limits
+from kvnode.observe.log_times import LogTimes
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings
+from kvnode.runtime.history import NODE_EVENTS
+from kvnode.runtime.journal import NUMBER, Journal
 from kvnode.shard.waiting_writes import WaitingWrites
 from kvnode.types import Origin
 
@@ -74,8 +78,23 @@ def members() -> Callable[[int], None]:
     return take
 
 
+def append_timings() -> Callable[[int], None]:
+    """The leader remembers the timing of each response of a follower."""
+    times = LogTimes(lambda: 0.0)
+    response = replication_pb2.AppendResponse(timing=replication_pb2.AppendTiming(total_us=1))
+    for _ in range(SIZE_BYTES // 64):
+        response.results.add(index=1)
+    data = response.SerializeToString()
+
+    def take(number: int) -> None:
+        times.on_append(0, "n2", number, 0.0, replication_pb2.AppendResponse.FromString(data).timing)
+        assert times.appends_of(0, number)
+
+    return take
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("keeper", [held_writes, waiting_writes, members])
+@pytest.mark.parametrize("keeper", [held_writes, waiting_writes, members, append_timings])
 def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(keeper: Callable[[], Callable[[int], None]]) -> None:
     """100 messages of 1 MiB, of which a few bytes each stay."""
     take = keeper()
@@ -84,3 +103,13 @@ def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(keeper: Callable
     for number in range(2, MESSAGES + 1):
         take(number)
     assert resident_bytes() - before < KEPT_SIZE_BYTES_MAX
+
+
+def test_journal_keeps_its_events_without_a_protobuf_arena_each() -> None:
+    """A journal fills over days, and each arena would be one more block that keeps a page of the C heap in memory."""
+    data = cluster_pb2.NodeEvent(node="n1", at_ms=1).SerializeToString()
+    rows = [(NODE_EVENTS.row + NUMBER.pack(number), data) for number in range(limits.EVENTS_KEPT)]
+    before = resident_bytes()
+    journal: Journal[cluster_pb2.NodeEvent] = Journal(None, NODE_EVENTS, rows)  # type: ignore[arg-type]
+    assert resident_bytes() - before < 300 * limits.EVENTS_KEPT
+    assert sum(event.at_ms for event in journal) == limits.EVENTS_KEPT
