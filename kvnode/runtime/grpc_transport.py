@@ -333,7 +333,10 @@ class GrpcTransport:
         if PEER_RPCS[kind].shape == "stream_stream":
             future: asyncio.Future[Any] = self._loop.create_future()
             self.post(to, request, timeout, partial(_settle, future))
-            return await future
+            try:
+                return await future
+            finally:
+                del future  # Its error's traceback refers to this frame, which would be a reference cycle.
         peer = self._peer(to)
         if kind is members_pb2.IntroduceRequest and peer.connection(kind).backs_off:
             peer.renew(peer.connection(kind))  # An operator may wait for this, who has just started the peer.

@@ -94,6 +94,7 @@ class PostsByCall:
         except Exception as error:
             answer = error
         answered(answer)
+        del answer  # An error's traceback refers to this frame, which would be a reference cycle.
 
 
 class CheckedTransport:

@@ -335,6 +335,7 @@ class _ManyResponses(Call):
         super().on_unprocessed(stream, status)
 
     def _on_end(self) -> None:
+        self._listener = None  # Its owner usually refers to the call, which would be a reference cycle.
         if self._inbox is not None:
             self._inbox.clear()
 

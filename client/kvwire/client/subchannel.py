@@ -15,6 +15,7 @@ import logging
 import os
 import random
 import ssl
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -190,6 +191,7 @@ class Subchannel:
         except TimeoutError:
             self._fail("the server does not answer in time", began + backoff)
         except OSError as error:
+            traceback.clear_frames(error.__traceback__)  # Their variables form cycles, which would keep the TLS state.
             is_plain = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
             reason = f"connect: {os.strerror(error.errno)} ({error.errno})" if error.errno and is_plain else str(error)
             self._fail(f"Failed to connect to remote host: {reason}", began + backoff)
@@ -218,10 +220,14 @@ class Subchannel:
         connection = ClientConnection(self._options.metadata_size_max, lambda: self._on_change(link))
         link = ClientLink(self._loop, connection, lambda _: self._links.setdefault(link), lambda _: self._on_lost(link))
         secure = None if credentials is None else Tls(credentials.context, self._server_name)
-        if address.path:
-            await self._loop.create_unix_connection(lambda: secure or link, address.path)
-        else:
-            await self._loop.create_connection(lambda: secure or link, address.host, address.port)
+        try:
+            if address.path:
+                await self._loop.create_unix_connection(lambda: secure or link, address.path)
+            else:
+                await self._loop.create_connection(lambda: secure or link, address.host, address.port)
+        except OSError:
+            link.release()
+            raise
         if secure is not None and credentials is not None:
             if self.state is TRANSIENT_FAILURE:
                 # No call is kept waiting by this attempt. It may be one of a crowd, which only grows if each begins anew.

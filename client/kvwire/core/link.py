@@ -102,7 +102,10 @@ class Link(asyncio.Protocol):
         self._finish()
         self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
-        # Without reference cycles, the link, its connection and the TLS state are freed without a garbage collection.
+        self.release()
+
+    def release(self) -> None:
+        """Break the reference cycles of a link without a socket, so that it is freed without a garbage collection."""
         self.connection.release()
         self._on_made = self._on_lost = nothing
         self.transport = None

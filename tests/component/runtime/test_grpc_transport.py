@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -23,7 +24,8 @@ from kvnode.errors import NotLeader
 from kvnode.observe.calls import HOPS
 from kvnode.runtime.background import Background
 from kvnode.runtime.grpc_transport import GrpcTransport
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.runtime.transport import PeerUnreachable, PostsByCall
+from kvwire.core.link import Link
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))
@@ -156,6 +158,32 @@ async def test_peer_that_does_not_listen_has_refused(pair: tuple[str, str]) -> N
             with pytest.raises(PeerUnreachable) as caught:
                 await transport.call("n2", request, 5)
             assert (caught.value.refused, caught.value.lost) == (True, False)
+
+
+async def test_requests_to_a_dead_peer_leave_no_cyclic_garbage() -> None:
+    """A node sends many while a peer is down. If they stayed until a collection, each outage could enlarge its heap."""
+
+    class Posts(PostsByCall):
+        async def call(self, to: str, request: Any, timeout: float) -> Any:
+            return await transport.call(to, request, timeout)
+
+    def count() -> int:
+        return sum(issubclass(type(one), (PeerUnreachable, Link, kvwire.StreamStreamCall)) for one in gc.get_objects())
+
+    async with world(("kvwire", "kvwire")) as (it, transport):
+        await it.server.stop(None)
+        errors: asyncio.Queue[type] = asyncio.Queue()
+        gc.collect()
+        gc.disable()
+        try:
+            for number in range(3):
+                Posts().post("n2", fd.HeartbeatRequest(round=number), 5, lambda error: errors.put_nowait(type(error)))
+                assert await errors.get() is PeerUnreachable
+            without_collection = count()
+            gc.collect()
+            assert count() == without_collection
+        finally:
+            gc.enable()
 
 
 async def test_peer_that_dies_is_lost_and_found_when_it_is_back(pair: tuple[str, str]) -> None:
