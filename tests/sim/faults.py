@@ -13,6 +13,15 @@ from .loop import SimulatedWorker
 from .machine import SimNode
 from .named_crash_points import COMMON, OF_ACCESS, OF_BACKUPS
 from .network import LinkQuality
+from .targeted_faults import (
+    BUSY_LEADER_DIES,
+    LEADER_DIVERGES,
+    LEADER_LOSES_ACKS,
+    LEADER_STALLS,
+    MEMBER_MISSES_CHANGES,
+    TARGETED,
+    TargetedFaults,
+)
 from .workloads.membership import Operators
 from .world import World
 
@@ -41,7 +50,7 @@ WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE)
+ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE, *TARGETED)
 """Where a scenario permits these, every run has them; the first two once, and of one node."""
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
@@ -73,6 +82,12 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "restore": (WRONG_DATE, *PROCESS, *NETWORK),
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
+    "failover": (BUSY_LEADER_DIES,),
+    "lost-acks": (LEADER_LOSES_ACKS,),
+    "divergence": (LEADER_DIVERGES,),
+    "contention": (LEADER_STALLS,),
+    "absence": (MEMBER_MISSES_CHANGES,),
+    "paused-holders": (),
 }
 PLACES_BESIDES = {
     "backup": OF_BACKUPS,
@@ -135,6 +150,7 @@ class Faults:
             "bits flip": self._bits_flip,
             **self.operators.actions(),
             **self.directories.actions(),
+            **TargetedFaults(world, self.operators, lambda: self.running).actions(),
         }
 
     async def run(self) -> None:

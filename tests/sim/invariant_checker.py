@@ -32,6 +32,7 @@ from .limit_invariants import BoundsPromises
 from .lock_age import LockAge
 from .quorums import could_commit
 from .raft_invariants import Promises
+from .replica_invariants import ReplicaInvariants
 from .staleness import Staleness
 from .txn_invariants import TransactionPromises
 
@@ -104,6 +105,7 @@ class InvariantChecker:
         self.staleness = Staleness(world)
         self.lock_age = LockAge(world)
         self.leader_promises = LeaderPromises(world)
+        self.replica_invariants = ReplicaInvariants(world)
 
     def on_restored(
         self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]
@@ -129,6 +131,8 @@ class InvariantChecker:
                 self.promises.check_given_up(sim, shard)
             sim.durable.on_write(records)
             write(records)
+            if records and sim.disk._failed is not None:
+                self._world.violate("a log write fails if its sync fails", f"{sim.name}: {sim.disk._failed}")
             self.promises.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(
@@ -203,6 +207,9 @@ class InvariantChecker:
                     "a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}"
                 )
             installed(index, term)
+            if (found := replica.raft.log.term(index)) != term:
+                message = f"{sim.name}, shard {replica.shard}: entry {index} has term {found}, the snapshot has {term}"
+                self._world.violate("the log continues an installed snapshot", message)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
 
@@ -211,6 +218,7 @@ class InvariantChecker:
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
         self.promises.watch(sim, replica)
         self.leader_promises.watch_replica(sim, replica)
+        self.replica_invariants.watch_replica(sim, replica)
         self.transaction_promises.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)

@@ -18,7 +18,17 @@ from .linearizability import check_linearizability
 from .recorded import RecordedClient, put
 from .serializability import Seen, Transactions, check_serializability, project
 from .workload import Workload
-from .workloads.txn import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
+from .workloads.txn import (
+    Bank,
+    ContendedRegisters,
+    Counters,
+    Invariant,
+    OnCall,
+    Registers,
+    Ring,
+    Rows,
+    Versions,
+)
 from .world import World
 
 KEYS_READ_AT_ONCE = 100
@@ -28,7 +38,7 @@ LAST_READS_MAX = 50
 class TransactionWorkload:
     """All clients of transactions. Those of eventual writes go through `workload`, which checks them."""
 
-    def __init__(self, world: World, workload: Workload, *, always: bool) -> None:
+    def __init__(self, world: World, workload: Workload, *, always: bool, is_contended: bool = False) -> None:
         rng = world.loop.random("transactions")
         shards = world.config.cluster.shards
         self.world = world
@@ -48,6 +58,8 @@ class TransactionWorkload:
         more = world.loop.random("rows")
         if more.random() < 0.5:
             self.invariants.append(Rows(more, shards, world.namespace))
+        if is_contended:
+            self.invariants = [ContendedRegisters(rng, shards, self._put_eventually, world.namespace)]
         self._clients = [self._client(f"t{number + 1}") for number in range(rng.choice((1, 2, 4)))]
         self._at_once = rng.choice((1, 1, 3))
         self._pause_s_mean = (

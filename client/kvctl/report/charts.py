@@ -140,8 +140,8 @@ def percentile_path(histogram: Histogram, x_scale: Nines, y_scale: Log, height: 
     """Return the SVG path of a distribution, ending at the highest percentile that its count resolves."""
     points = [(0.0, float(histogram.min_us))]
     seen = 0
-    for bucket in sorted(histogram.counts):
-        seen += histogram.counts[bucket]
+    for bucket, bucket_count in histogram.counts.items():
+        seen += bucket_count
         middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
         longer = max(histogram.count - seen, 1)
         points.append(

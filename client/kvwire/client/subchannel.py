@@ -15,6 +15,7 @@ import logging
 import os
 import random
 import ssl
+import traceback
 from collections.abc import Callable
 from typing import Any
 
@@ -213,6 +214,8 @@ class Subchannel:
         except TimeoutError:
             self._fail("the connection attempt timed out", began + backoff)
         except OSError as error:
+            # The local variables of these frames form reference cycles, which would keep the TLS state alive.
+            traceback.clear_frames(error.__traceback__)
             is_system_error = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
             reason = (
                 f"connect: {os.strerror(error.errno)} ({error.errno})"
@@ -250,10 +253,14 @@ class Subchannel:
             lambda _: self._on_lost(protocol),
         )
         secure = None if credentials is None else Tls(credentials.context, self._server_name)
-        if address.path:
-            await self._loop.create_unix_connection(lambda: secure or protocol, address.path)
-        else:
-            await self._loop.create_connection(lambda: secure or protocol, address.host, address.port)
+        try:
+            if address.path:
+                await self._loop.create_unix_connection(lambda: secure or protocol, address.path)
+            else:
+                await self._loop.create_connection(lambda: secure or protocol, address.host, address.port)
+        except OSError:
+            protocol.release()
+            raise
         if secure is not None and credentials is not None:
             if self.state is TRANSIENT_FAILURE:
                 # No fail-fast call waits for this attempt, so it can wait longer. The server may be in a

@@ -19,6 +19,7 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from kvwire.core import limits
+from kvwire.core.callbacks import released
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
 
 Field = tuple[bytes, bytes]
@@ -121,6 +122,10 @@ class HeaderDecoder:
         self._fields.clear()
         self._prefixes.clear()
         self._prefix_sizes.clear()
+
+    def release(self) -> None:
+        """Drop the reference to the connection. No block can be read afterwards."""
+        self._parse = released
 
     def read(self, block: bytes) -> tuple[Headers, int]:
         """Decode and parse a block that is not in `blocks`. Return the headers and the cost in units of work.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvwire.core import frames, limits
+from kvwire.core.callbacks import noop, released
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE, ProtocolError
 from kvwire.core.headers import RequestHeaders
@@ -187,6 +188,12 @@ class ServerConnection(Connection["ServerCall"]):
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
         super().lose(reason)
+
+    def release(self) -> None:
+        """Also drop the callbacks that refer to the server."""
+        super().release()
+        self._accept = released
+        self.on_drained = noop
 
     def _on_ping_request(self) -> None:
         if self.has_sent:  # A client that receives data may use pings to measure the connection.

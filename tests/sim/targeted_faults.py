@@ -1,0 +1,122 @@
+"""Faults of the focused scenarios. Each one creates a situation that faults at random nodes and moments rarely produce."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from kvapi.v1 import cluster_pb2, kv_pb2
+from kvnode.errors import KvnodeError
+
+from .client import Client
+from .machine import SimNode
+from .network import LinkQuality
+from .txn_invariants import ANYBODYS
+from .workloads.membership import Operators
+from .workloads.txn import spread
+from .world import World
+
+BUSY_LEADER_DIES = "busy leader dies"
+LEADER_LOSES_ACKS = "leader loses acknowledgements"
+LEADER_DIVERGES = "leader diverges"
+LEADER_STALLS = "leader's log stalls"
+MEMBER_MISSES_CHANGES = "member misses changes"
+TARGETED = (BUSY_LEADER_DIES, LEADER_LOSES_ACKS, LEADER_DIVERGES, LEADER_STALLS, MEMBER_MISSES_CHANGES)
+
+
+class TargetedFaults:
+    """Faults that choose their node or their moment by the state of the cluster. Each one ends before the next begins."""
+
+    def __init__(self, world: World, operators: Operators, is_running: Callable[[], bool]) -> None:
+        self._world = world
+        self._operators = operators
+        self._is_running = is_running
+        self._rng = world.loop.random("aimed faults")
+
+    def actions(self) -> dict[str, Callable[[SimNode], Awaitable[None]]]:
+        """Return the faults by name."""
+        return {
+            BUSY_LEADER_DIES: self._kill_busy_leader,
+            LEADER_LOSES_ACKS: self._cut_links_to_leader,
+            LEADER_DIVERGES: self._let_leader_diverge,
+            LEADER_STALLS: self._stall_leader,
+            MEMBER_MISSES_CHANGES: self._change_members_without,
+        }
+
+    async def _busy_leader(self) -> SimNode | None:
+        """Slow the network down, and wait for a leader with proposals in flight. Return None if the faults end first."""
+        self._world.network.set_quality(LinkQuality(latency_s_mean=self._rng.choice((0.002, 0.01))))
+        while self._is_running():
+            await self._world.sleep(self._rng.uniform(0.0, 0.02))
+            for sim in self._world.live():
+                if sim.node is not None and any(
+                    replica.is_leader and replica.waiting for replica in sim.node.replicas.values()
+                ):
+                    return sim
+        return None
+
+    async def _kill_busy_leader(self, _: SimNode) -> None:
+        """Kill a leader whose writes in flight may still be committed by its successor."""
+        if sim := await self._busy_leader():
+            sim.kill()
+            await self._world.sleep(self._rng.uniform(0.01, 0.5))
+            sim.start()
+
+    async def _cut_links_to_leader(self, _: SimNode) -> None:
+        """Cut the links to a busy leader. Its entries reach the followers, but it does not learn whether they are committed."""
+        if sim := await self._busy_leader():
+            for name in self._world.nodes:
+                if name != sim.name:
+                    self._world.network.cut(name, sim.name)
+            await self._world.sleep(self._rng.uniform(2.0, 6.0))
+            self._world.network.heal()
+
+    async def _stall_leader(self, _: SimNode) -> None:
+        """Stall a leader's log, so that deadlines pass while entries are being committed."""
+        if (sim := await self._busy_leader()) and (worker := sim.log_worker) and (group := sim.group):
+            worker.hang()
+            await self._world.sleep(self._rng.uniform(0.05, 0.6))
+            if not group.killed:
+                group.run(worker.recover)
+
+    async def _let_leader_diverge(self, _: SimNode) -> None:
+        """Isolate a leader under a burst of writes, so that its uncommitted entries reach beyond its successor's snapshot."""
+        world = self._world
+        if not world.witness.leading:
+            return
+        shard, (name, _term) = self._rng.choice(sorted(world.witness.leading.items()))
+        world.network.partition([name], [other for other in world.nodes if other != name])
+        client = Client(world, "burst", self._rng)
+        client.home = name
+        key = spread(b"burst", shard + 1, world.config.cluster.shards)[shard]
+
+        async def put() -> None:
+            with suppress(KvnodeError):
+                await client.ask(kv_pb2.PutRequest(key=key, value=ANYBODYS), 0.5)
+
+        for _number in range(self._rng.choice((30, 100, 200))):
+            world.loop.create_task(put(), name="burst")
+        await world.sleep(self._rng.uniform(2.0, 5.0))
+        world.network.heal()
+
+    async def _change_members_without(self, absent: SimNode) -> None:
+        """Isolate a member while shards get more voters and new leaders, which it does not know when it returns."""
+        world = self._world
+        world.network.partition([absent.name], [name for name in world.nodes if name != absent.name])
+        await self._operators.actions()["node joins"](absent)
+        request = cluster_pb2.ChangeMembersRequest(copies=world.config.cluster.replication_factor + 2)
+        while self._is_running() and not await self._operators.ask(request):
+            await world.sleep(0.1)
+        while self._is_running():
+            await self._operators.actions()["node joins"](absent)
+            await world.sleep(self._rng.uniform(0.5, 1.5))
+            if leaders := sorted(
+                name for name, _term in world.witness.leading.values() if name != absent.name
+            ):
+                sim = world.nodes[self._rng.choice(leaders)]
+                sim.kill()
+                world.outside(self._rng.uniform(0.01, 0.5), self._restart, sim)
+
+    def _restart(self, sim: SimNode) -> None:
+        if self._is_running():
+            sim.start()
