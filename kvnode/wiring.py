@@ -8,7 +8,6 @@ when it is called. No constructor calls such a lambda.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -65,7 +64,6 @@ from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.storage import data_format
-from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.wal import Wal
@@ -108,8 +106,6 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
-    with suppress(OutOfSpace):  # A later start tries again.
-        env.store.add_checksums()
     me = Origin(identity.node, identity.incarnation)
     clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
     shard_map = ShardMap.of(cluster_map)
@@ -508,7 +504,7 @@ def build_membership(
         leaders=leaders,
         wall_ms=env.wall_ms,
         refusing=lambda: heartbeats.refusing,
-        prepare_level=partial(data_format.raise_to, env.disk),
+        prepare_version=partial(data_format.raise_to, env.disk),
         on_map=on_map,
     )
     return Membership(

@@ -1,1 +1,1 @@
-"""Backups: a cut of a running cluster, what is left of a dead one, and a new one from either. See docs/backup.md."""
+"""Backups of a running cluster, salvage of a lost one, and restore. See docs/backup.md."""

@@ -1,9 +1,12 @@
-"""Makes a cut of all shards, and passes its keys on from the nodes that keep them.
+"""Coordinates a consistent backup of all shards, and relays its data from the shard leaders to the client.
 
-Invariant 26: a backup is the cluster at one moment. Nobody hears of an entry before its leader has committed it. So all leaders
-stop committing; when the last has said so, that is the moment; each keeps a view of what is committed, and goes on. A
-transaction that is committed in its anchor's view has all its votes in the others' views, and is completed from them; any other
-has taken effect nowhere. Nothing is locked and nothing written: docs/adr/0018-a-cut-without-locks.md.
+A backup shows the cluster at a single point in time (invariant 26). No entry is visible before its leader
+commits it, so the coordinator asks all leaders to pause commits. The backup's point in time is the moment
+when the last leader has paused. Each leader then takes a snapshot of its committed state and resumes.
+
+If a transaction is committed in the snapshot of its anchor shard, the other snapshots contain all its votes,
+and the transaction is completed from them. Any other transaction has taken effect nowhere. A backup takes no
+locks and writes nothing (docs/adr/0018-a-cut-without-locks.md).
 """
 
 from __future__ import annotations
@@ -27,11 +30,11 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import Hlc, NodeName, Seconds, Shard
 
 IDLE_MAX: Seconds = 300.0
-READ_WITHIN: Seconds = 10.0
+READ_TIMEOUT: Seconds = 10.0
 
 
 def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int) -> backup_pb2.BackupHeader:
-    """Return the header of a backup. It has no tokens, since a restore must not revive one that is revoked later."""
+    """Return a backup's header. It omits tokens, because a restore must not revive a revoked one."""
     header = backup_pb2.BackupHeader(
         release=__version__, cluster_id=cluster_id, hlc=hlc, taken_ms=taken_ms, access=cluster_map.access
     )
@@ -44,10 +47,10 @@ def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int)
 
 @dataclass(slots=True)
 class _Backup:
-    keepers: dict[Shard, NodeName]
+    leaders: dict[Shard, NodeName]
     commits: list[cuts_pb2.CutCommit]
     read_at: Seconds
-    kept_at: Seconds
+    renewed_at: Seconds
 
 
 class BackupCoordinator(Subsystem):
@@ -80,131 +83,145 @@ class BackupCoordinator(Subsystem):
         self._wall_ms = wall_ms
         self._rng = rng
         self._running: dict[int, _Backup] = {}
-        # Errors are ignored, because a participant that cannot be reached releases its snapshots by itself.
+        # Errors are ignored, because an unreachable participant releases its snapshots after a timeout.
         self._tasks = BackgroundTasks(loop, lambda error: None)
 
     def tick(self) -> None:
-        """Has the views kept that are still read."""
+        """Keep the snapshots of active backups alive, and release those of idle backups."""
         self._participant.step()
         now = self._loop.time()
-        for cut, backup in list(self._running.items()):
+        for backup_id, backup in list(self._running.items()):
             if now >= backup.read_at + IDLE_MAX:
-                self._keep(cut, self._running.pop(cut).keepers.values(), False)
-            elif now >= backup.kept_at + KEPT / 4:
-                backup.kept_at = now
-                self._keep(cut, backup.keepers.values(), True)
+                self._renew_or_release(backup_id, self._running.pop(backup_id).leaders.values(), False)
+            elif now >= backup.renewed_at + KEPT / 4:
+                backup.renewed_at = now
+                self._renew_or_release(backup_id, backup.leaders.values(), True)
 
     async def stop(self) -> None:
-        """Ends all."""
+        """Cancel all background tasks and stop the participant."""
         await asyncio.gather(self._tasks.stop(), self._participant.stop())
 
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
-        """One attempt. Raises `Unavailable` where another may succeed."""
+        """Make one attempt to snapshot all shards. Raises `Unavailable` if a retry may succeed."""
         self._proposer.check_serving()
         self._proposer.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:
-            raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
+            raise InvalidRequest("hold_ms", f"is {request.hold_ms}, must be at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
-                "prefix", f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes"
+                "prefix", f"is longer than the maximum key size of {limits.KEY_SIZE_BYTES_MAX} bytes"
             )
-        cut = self._rng.getrandbits(64)
+        backup_id = self._rng.getrandbits(64)
         me = self._me
-        asked = [
-            one.name
-            for one in self._cluster_map().members
-            if one.name == me or (one.uid and not self._detector.suspected(one.name))
+        members = [
+            member.name
+            for member in self._cluster_map().members
+            if member.name == me or (member.uid and not self._detector.suspected(member.name))
         ]
         try:
-            keepers = await self._hold(cut, asked, request.hold_ms or HOLD_MS_DEFAULT)
-            names = sorted(
-                dict.fromkeys(keepers.values()), key=lambda name: name == me
-            )  # (The others' way is longer.)
+            leaders = await self._pause_commits(backup_id, members, request.hold_ms or HOLD_MS_DEFAULT)
+            # Release the remote nodes first, because their messages take longer.
+            names = sorted(dict.fromkeys(leaders.values()), key=lambda name: name == me)
             releases = (
-                self._ask(name, cuts_pb2.ReleaseRequest(cut=cut, prefix=request.prefix)) for name in names
+                self._call(name, cuts_pb2.ReleaseRequest(cut=backup_id, prefix=request.prefix))
+                for name in names
             )
-            answers = dict(zip(names, await asyncio.gather(*releases), strict=True))
+            responses = dict(zip(names, await asyncio.gather(*releases), strict=True))
         except BaseException:
-            self._keep(cut, asked, False)
+            self._renew_or_release(backup_id, members, False)
             raise
-        self._keep(cut, [name for name in asked if name not in answers], False)
-        hlc = max(self._hlc_now(), *(one.message.sent_at for one in answers.values()))
+        self._renew_or_release(backup_id, [name for name in members if name not in responses], False)
+        hlc = max(self._hlc_now(), *(response.message.sent_at for response in responses.values()))
         header = header_of(self._cluster_id, self._cluster_map(), hlc, self._wall_ms())
-        header.cut.extend(answers[keepers[shard]].applied[shard] for shard in sorted(keepers))
-        header.sequence_offset = max(one.sequence_offset for one in answers.values())
-        header.pending_eventual = sum(one.pending_eventual for one in answers.values())
-        commits = [commit for one in answers.values() for commit in one.commits]
-        self._running[cut] = _Backup(keepers, commits, self._loop.time(), self._loop.time())
+        header.cut.extend(responses[leaders[shard]].applied[shard] for shard in sorted(leaders))
+        header.sequence_offset = max(response.sequence_offset for response in responses.values())
+        header.pending_eventual = sum(response.pending_eventual for response in responses.values())
+        commits = [commit for response in responses.values() for commit in response.commits]
+        self._running[backup_id] = _Backup(leaders, commits, self._loop.time(), self._loop.time())
         return backup_pb2.BeginBackupResponse(
-            backup=cut, header=header, held_us=max(one.held_us for one in answers.values())
+            backup=backup_id, header=header, held_us=max(response.held_us for response in responses.values())
         )
 
-    async def _hold(self, cut: int, names: list[NodeName], hold_ms: int) -> dict[Shard, NodeName]:
-        """Who holds each shard, as soon as all are held."""
-        keepers: dict[Shard, NodeName] = {}
-        silent = dict.fromkeys(names)
+    async def _pause_commits(
+        self, backup_id: int, names: list[NodeName], hold_ms: int
+    ) -> dict[Shard, NodeName]:
+        """Ask the nodes to pause commits. Return the leader of each shard once all shards are paused."""
+        leaders: dict[Shard, NodeName] = {}
+        pending = dict.fromkeys(names)
         shards = range(len(self._cluster_map().shards))
-        enough = asyncio.Event()
-        troubles: list[str] = []
+        done = asyncio.Event()
+        errors: list[str] = []
 
         async def hold(name: NodeName) -> None:
             try:
-                held = await self._ask(name, cuts_pb2.HoldRequest(cut=cut, hold_ms=hold_ms))
-                keepers.update({shard: name for shard in held.shards if shard in shards})
+                held = await self._call(name, cuts_pb2.HoldRequest(cut=backup_id, hold_ms=hold_ms))
+                leaders.update({shard: name for shard in held.shards if shard in shards})
             except KvnodeError as error:
-                troubles.append(error.message)
-            del silent[name]
-            if not silent or len(keepers) == len(shards):
-                enough.set()
+                errors.append(error.message)
+            del pending[name]
+            if not pending or len(leaders) == len(shards):
+                done.set()
 
         for name in names:
-            self._tasks.start(hold(name), f"have {name} hold")
-        self._loop.call_later(hold_ms / 1000, enough.set)
-        await enough.wait()
-        if missing := [shard for shard in shards if shard not in keepers]:
-            why = "; ".join([*troubles, *(f"{name} has not answered within {hold_ms} ms" for name in silent)])
-            raise Unavailable(f"no cut of shard {missing[0]}: {why or 'it has no leader'}", shard=missing[0])
-        return dict(keepers)
+            self._tasks.start(hold(name), f"pause commits on {name}")
+        self._loop.call_later(hold_ms / 1000, done.set)
+        await done.wait()
+        if missing := [shard for shard in shards if shard not in leaders]:
+            reason = "; ".join(
+                [*errors, *(f"{name} did not respond within {hold_ms} ms" for name in pending)]
+            )
+            raise Unavailable(
+                f"cannot back up shard {missing[0]}: {reason or 'it has no leader'}", shard=missing[0]
+            )
+        return dict(leaders)
 
     async def read(self, request: backup_pb2.ReadBackupRequest) -> backup_pb2.ReadBackupResponse:
-        """Raises `Unavailable` where the same may be asked again."""
+        """Return one chunk of a shard's snapshot. Raises `Unavailable` if the request may be retried."""
         backup = self._running.get(request.backup)
         if backup is None:
-            why = f"it was restarted, or nothing was read for {IDLE_MAX:.0f} s"
-            raise InvalidRequest("backup", f"{self._me} does not know it: {why}. Begin another one")
-        if request.shard not in backup.keepers:
             raise InvalidRequest(
-                "shard", f"there is no shard {request.shard}, the cluster has {len(backup.keepers)}"
+                "backup",
+                f"is unknown to {self._me}: the node was restarted, or nothing was read for "
+                f"{IDLE_MAX:.0f} s. Start a new backup",
+            )
+        if request.shard not in backup.leaders:
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {len(backup.leaders)}"
             )
         backup.read_at = self._loop.time()
-        asked = cuts_pb2.ReadCutRequest(read=request, commits=() if request.number else backup.commits)
-        answer: cuts_pb2.ReadCutResponse = await self._ask(backup.keepers[request.shard], asked, READ_WITHIN)
-        return answer.read
+        peer_request = cuts_pb2.ReadCutRequest(read=request, commits=() if request.number else backup.commits)
+        response: cuts_pb2.ReadCutResponse = await self._call(
+            backup.leaders[request.shard], peer_request, READ_TIMEOUT
+        )
+        return response.read
 
     async def keep(self, request: backup_pb2.KeepBackupRequest) -> backup_pb2.KeepBackupResponse:
-        """Pass the client's heartbeat on to the nodes that keep the views. An unknown backup is ignored.
+        """Relay the client's heartbeat to the nodes that have the snapshots. Ignore an unknown backup.
 
-        A heartbeat does not count as a read: a client whose output is stalled must not pin the stores' old pages forever.
+        A heartbeat does not count as a read, because a client whose output is stalled must not pin the
+        stores' old pages forever.
         """
         if (backup := self._running.get(request.backup)) is not None:
-            self._keep(request.backup, backup.keepers.values(), True, client_alive=True)
+            self._renew_or_release(request.backup, backup.leaders.values(), True, client_alive=True)
         return backup_pb2.KeepBackupResponse()
 
     async def end(self, request: backup_pb2.EndBackupRequest) -> backup_pb2.EndBackupResponse:
-        """It may have ended before."""
+        """Release the snapshots of a backup. Ignore an unknown backup."""
         if (backup := self._running.pop(request.backup, None)) is not None:
-            self._keep(request.backup, backup.keepers.values(), False)
+            self._renew_or_release(request.backup, backup.leaders.values(), False)
         return backup_pb2.EndBackupResponse()
 
-    def _keep(self, cut: int, names: Iterable[NodeName], keep: bool, client_alive: bool = False) -> None:
+    def _renew_or_release(
+        self, backup_id: int, names: Iterable[NodeName], keep: bool, client_alive: bool = False
+    ) -> None:
         for name in dict.fromkeys(names):
-            request = cuts_pb2.KeepCutRequest(cut=cut, keep=keep, client_alive=client_alive)
-            self._tasks.start(self._ask(name, request), f"tell {name} of a cut")
+            request = cuts_pb2.KeepCutRequest(cut=backup_id, keep=keep, client_alive=client_alive)
+            self._tasks.start(self._call(name, request), f"renew or release a backup on {name}")
 
-    async def _ask(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
+    async def _call(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
         if name == self._me:
             return await self._participant.handlers[type(request)](request)
         try:
             return await self._transport.call(name, request, timeout)
         except PeerUnreachable as error:
-            raise Unavailable(f"{name} does not answer ({error})") from error
+            raise Unavailable(f"{name} does not respond ({error})") from error

@@ -1,4 +1,7 @@
-"""A leader's part in a cut: it holds its shards, keeps views of them, and is read. `backups` says why that is one moment."""
+"""A shard leader's role in a backup: it pauses commits, takes snapshots, and serves them in chunks.
+
+`kvnode.backup.coordinator` explains why the snapshots are consistent across shards.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +27,9 @@ from kvnode.types import NodeName, Seconds, Shard, Term
 HOLD_MS_DEFAULT = 50
 HOLD_MS_MAX = 300
 CUTS_MAX = 4
-"""Each keeps a copy of the memory tables, and the store from using old pages again."""
+"""The limit on concurrent backups. Each pins a copy of the memtables and the store's old pages."""
 KEPT: Seconds = 60.0
-"""After the last word of the node that makes the backup."""
+"""How long snapshots are kept after the coordinator's last renewal."""
 EVICTABLE_AFTER: Seconds = 5.0
 """A new backup may evict one whose client has sent neither a read nor a heartbeat for this long."""
 CONFIRM_WITHIN: Seconds = 1.0
@@ -35,37 +38,38 @@ CHUNK_SIZE_BYTES = 256 * 1024
 
 
 class _CommitPause(NamedTuple):
-    cut: int
+    backup_id: int
     terms: dict[Replica, Term]
     since: float
     timer: asyncio.TimerHandle
 
 
 @dataclass(slots=True)
-class _Reading:
-    view: ShardSnapshot
+class _ShardReader:
+    snapshot: ShardSnapshot
     slices: Iterator[backup_pb2.BackupChunk] | None = None
     count: int = 0
     last: asyncio.Task[backup_pb2.ReadBackupResponse] | None = None
 
 
 class BackupParticipant:
-    """Of one node. Call `step` regularly."""
+    """Handles a backup coordinator's requests for the shards that this node leads. Call `tick` regularly."""
 
     def __init__(
-        self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], background: Pacer
+        self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], pacer: Pacer
     ) -> None:
         self._me = me
         self._local = local
         self._tables = tables
-        self._background = background
+        self._pacer = pacer
         self._loop = local.driver.loop
         self._clock = local.driver.times.clock
-        self._hold: _CommitPause | None = None
-        self._readings: dict[int, dict[Shard, _Reading]] = {}
-        self._kept_until: dict[int, Seconds] = {}
+        self._pause: _CommitPause | None = None
+        self._readers: dict[int, dict[Shard, _ShardReader]] = {}
+        self._expires_at: dict[int, Seconds] = {}
         self._client_seen_at: dict[int, Seconds] = {}
-        self._tasks = BackgroundTasks(self._loop, lambda error: None)  # (Whoever reads is told.)
+        # Errors are ignored here, because the read request that awaits the task receives them.
+        self._tasks = BackgroundTasks(self._loop, lambda error: None)
         self.handlers: dict[type, Any] = {
             cuts_pb2.HoldRequest: self._on_hold,
             cuts_pb2.ReleaseRequest: self._on_release,
@@ -74,90 +78,102 @@ class BackupParticipant:
         }
 
     def __len__(self) -> int:
-        return len(self._readings)
+        return len(self._readers)
 
     def step(self) -> None:
-        """Ends the views that nobody wants any more."""
-        for cut in [cut for cut, until in self._kept_until.items() if until <= self._loop.time()]:
-            self._end(cut)
+        """Release the snapshots that their coordinator has stopped renewing."""
+        for backup_id in [
+            backup_id for backup_id, until in self._expires_at.items() if until <= self._loop.time()
+        ]:
+            self._release(backup_id)
 
     async def stop(self) -> None:
-        """Ends all."""
-        self._go_on()
-        self._readings.clear()
+        """Resume commits, release all snapshots and cancel all reads."""
+        self._resume_commits()
+        self._readers.clear()
         await self._tasks.stop()
 
     async def _on_hold(self, request: cuts_pb2.HoldRequest) -> cuts_pb2.HoldResponse:
         self._local.intake.check_serving()
         self._maybe_evict()
-        limits.admit(len(self._readings) + 1, CUTS_MAX, "backups run", node=self._me)
-        if self._hold is not None:
-            raise Unavailable(f"{self._me} holds for another backup")
+        limits.admit(len(self._readers) + 1, CUTS_MAX, "backups run", node=self._me)
+        if self._pause is not None:
+            raise Unavailable(f"{self._me} has paused commits for another backup; retry the backup")
         terms = {
             replica: replica.raft.term
             for replica in self._local.replicas.values()
-            if self._knows_all(replica)
+            if self._can_snapshot(replica)
         }
         for replica in terms:
             replica.raft.holds_commit = True
         until = self._loop.time() + min(request.hold_ms, HOLD_MS_MAX) / 1000
-        self._hold = _CommitPause(request.cut, terms, self._clock(), self._loop.call_at(until, self._go_on))
+        self._pause = _CommitPause(
+            request.cut, terms, self._clock(), self._loop.call_at(until, self._resume_commits)
+        )
         for replica in terms:
             if replica.applied < replica.raft.commit:
                 replica.waits.for_applied(replica.raft.commit, applied := self._loop.create_future())
                 await wait_for_outcome(
-                    applied, until, lambda: Unavailable(f"the disk of {self._me} is behind its followers'")
+                    applied,
+                    until,
+                    lambda: Unavailable(
+                        f"the disk of {self._me} lags behind those of its followers; retry the backup"
+                    ),
                 )
         return cuts_pb2.HoldResponse(shards=[replica.shard for replica in terms])
 
     def _maybe_evict(self) -> None:
-        """End the cut whose client has been silent the longest, if there is no room for another one."""
-        if len(self._readings) >= CUTS_MAX:
-            cut = min(self._readings, key=self._client_seen_at.__getitem__)
-            if self._loop.time() >= self._client_seen_at[cut] + EVICTABLE_AFTER:
-                self._end(cut)
+        """At the limit of concurrent backups, evict the one whose client has been idle the longest."""
+        if len(self._readers) >= CUTS_MAX:
+            backup_id = min(self._readers, key=self._client_seen_at.__getitem__)
+            if self._loop.time() >= self._client_seen_at[backup_id] + EVICTABLE_AFTER:
+                self._release(backup_id)
 
-    def _knows_all(self, replica: Replica) -> bool:
-        """Whether it leads, and knows all that earlier leaders have committed."""
-        is_whole = replica.machine.torn_by is None and not replica.installing
-        return replica.is_leader and leader.has_committed_in_term(replica.raft) and is_whole
+    def _can_snapshot(self, replica: Replica) -> bool:
+        """Return True if the replica is an intact leader that knows all commits of earlier leaders."""
+        is_intact = replica.machine.torn_by is None and not replica.installing
+        return replica.is_leader and leader.has_committed_in_term(replica.raft) and is_intact
 
-    def _go_on(self) -> None:
-        hold = self._hold
-        self._hold = None
-        if hold is not None:
-            hold.timer.cancel()
-            for replica in hold.terms:
+    def _resume_commits(self) -> None:
+        pause = self._pause
+        self._pause = None
+        if pause is not None:
+            pause.timer.cancel()
+            for replica in pause.terms:
                 replica.raft.holds_commit = False
                 if replica.is_leader:
                     leader.maybe_commit(replica.raft, self._loop.time())
                 self._local.driver.wake(replica.shard)
 
     async def _on_release(self, request: cuts_pb2.ReleaseRequest) -> cuts_pb2.ReleaseResponse:
-        hold = self._hold
-        if hold is None or hold.cut != request.cut:
-            raise Unavailable(f"{self._me} has gone on before all nodes had answered")
-        self._go_on()  # (Nothing is applied before the next turn of the event loop.)
-        self._check_leads(hold.terms)
+        pause = self._pause
+        if pause is None or pause.backup_id != request.cut:
+            raise Unavailable(
+                f"backup aborted: {self._me} resumed commits before every leader had paused; retry the backup"
+            )
+        # Nothing is applied before the next loop iteration, so the snapshots below show the paused state.
+        self._resume_commits()
+        self._check_leads(pause.terms)
         response = cuts_pb2.ReleaseResponse()
-        readings = {}
-        for replica in hold.terms:
+        readers = {}
+        for replica in pause.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
-            readings[replica.shard] = _Reading(
+            readers[replica.shard] = _ShardReader(
                 ShardSnapshot(replica.machine, self._tables[replica.shard], prefix)
             )
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))
             response.pending_eventual += replica.holder.size + len(replica.machine.waiting)
-        response.held_us = min(int((self._clock() - hold.since) * 1e6), (1 << 32) - 1)
-        self._readings[request.cut], self._kept_until[request.cut] = readings, self._loop.time() + KEPT
+        response.held_us = min(int((self._clock() - pause.since) * 1e6), (1 << 32) - 1)
+        self._readers[request.cut] = readers
+        self._expires_at[request.cut] = self._loop.time() + KEPT
         self._client_seen_at[request.cut] = self._loop.time()
-        await self._confirm(hold.terms)
+        await self._confirm(pause.terms)
         return response
 
     async def _confirm(self, terms: Mapping[Replica, Term]) -> None:
-        """Raises unless a majority still follows in the same terms: then there was no other leader while it held."""
+        """Confirm leadership with a quorum, which proves that there was no other leader during the pause."""
         context = RequestContext(self._loop.time() + CONFIRM_WITHIN)
 
         async def confirm(replica: Replica) -> None:
@@ -175,64 +191,68 @@ class BackupParticipant:
                 or self._local.replicas.get(replica.shard) is not replica
             ):
                 raise NoLeader(
-                    f"shard {replica.shard}: {self._me} does not lead it any more", shard=replica.shard
+                    f"{self._me} no longer leads shard {replica.shard}; retry the backup", shard=replica.shard
                 )
 
     async def _on_read(self, request: cuts_pb2.ReadCutRequest) -> cuts_pb2.ReadCutResponse:
         self._local.intake.check_serving()
         read = request.read
-        reading = self._readings.get(read.backup, {}).get(read.shard)
-        if reading is None:
-            why = "the node was restarted or cut off, or a newer backup evicted this one while its client was silent"
-            raise InvalidRequest("backup", f"{self._me} no longer has the backup: {why}. Begin another one")
-        self._client_seen_at[read.backup] = self._loop.time()
-        if read.number == reading.count and (reading.last is None or reading.last.done()):
-            if reading.last is not None:
-                reading.last.result()  # Nothing comes behind a chunk that failed.
-            reading.count += 1
-            reading.last = self._tasks.start(
-                self._next_chunk(read.shard, reading, request.commits), "read a cut"
-            )
-        if reading.last is None or read.number != reading.count - 1:
+        reader = self._readers.get(read.backup, {}).get(read.shard)
+        if reader is None:
             raise InvalidRequest(
-                "number", f"{read.number}; the next chunk of shard {read.shard} is {reading.count}"
+                "backup",
+                f"{self._me} no longer has the backup: the node was restarted or partitioned, or a newer "
+                "backup evicted this one while its client was idle. Start a new backup",
             )
-        return cuts_pb2.ReadCutResponse(read=await asyncio.shield(reading.last))
+        self._client_seen_at[read.backup] = self._loop.time()
+        if read.number == reader.count and (reader.last is None or reader.last.done()):
+            if reader.last is not None:
+                # Raise the previous chunk's error, because no chunk may follow a failed one.
+                reader.last.result()
+            reader.count += 1
+            reader.last = self._tasks.start(
+                self._next_chunk(read.shard, reader, request.commits), "read a backup chunk"
+            )
+        if reader.last is None or read.number != reader.count - 1:
+            raise InvalidRequest(
+                "number", f"is {read.number}, but the next chunk of shard {read.shard} is {reader.count}"
+            )
+        return cuts_pb2.ReadCutResponse(read=await asyncio.shield(reader.last))
 
     async def _next_chunk(
-        self, shard: Shard, reading: _Reading, commits: Iterable[cuts_pb2.CutCommit]
+        self, shard: Shard, reader: _ShardReader, commits: Iterable[cuts_pb2.CutCommit]
     ) -> backup_pb2.ReadBackupResponse:
-        reading.slices = reading.slices or reading.view.slices(commits)
+        reader.slices = reader.slices or reader.snapshot.slices(commits)
         response = backup_pb2.ReadBackupResponse()
         size = 0
         began = self._clock()
-        for count, part in enumerate(reading.slices, 1):
+        for count, part in enumerate(reader.slices, 1):
             append_slice(response.chunk, part)
             size += part.ByteSize()
-            await asyncio.sleep(self._background.pause(began))
+            await asyncio.sleep(self._pacer.pause(began))
             if count == CHUNK_SLICES or size >= CHUNK_SIZE_BYTES:
                 return response
             began = self._clock()
-        if reading.view.missing:
-            why = self._local.intake.damaged[shard] = (
-                f"{reading.view.missing} keys are missing from the store of {self._me}"
+        if reader.snapshot.missing:
+            reason = self._local.intake.damaged[shard] = (
+                f"{reader.snapshot.missing} keys are missing from the store of {self._me}"
             )
-            raise Corrupt(f"shard {shard}: {why}", shard=shard)
+            raise Corrupt(f"shard {shard}: {reason}", shard=shard)
         response.done = True
         return response
 
     async def _on_keep(self, request: cuts_pb2.KeepCutRequest) -> cuts_pb2.KeepCutResponse:
         if not request.keep:
-            self._end(request.cut)
-        elif request.cut in self._kept_until:
-            self._kept_until[request.cut] = self._loop.time() + KEPT
+            self._release(request.cut)
+        elif request.cut in self._expires_at:
+            self._expires_at[request.cut] = self._loop.time() + KEPT
             if request.client_alive:
                 self._client_seen_at[request.cut] = self._loop.time()
         return cuts_pb2.KeepCutResponse()
 
-    def _end(self, cut: int) -> None:
-        if self._hold is not None and self._hold.cut == cut:
-            self._go_on()
-        self._readings.pop(cut, None)
-        self._kept_until.pop(cut, None)
-        self._client_seen_at.pop(cut, None)
+    def _release(self, backup_id: int) -> None:
+        if self._pause is not None and self._pause.backup_id == backup_id:
+            self._resume_commits()
+        self._readers.pop(backup_id, None)
+        self._expires_at.pop(backup_id, None)
+        self._client_seen_at.pop(backup_id, None)

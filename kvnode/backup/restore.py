@@ -1,7 +1,8 @@
-"""From a backup to the data directory of a cluster of one, which has invited the other nodes of its configuration.
+"""Restores a backup into the data directory of a new single-node cluster that invites the other nodes.
 
-Invariant 25: no revision, clock or fencing token goes back. Keys keep their revisions, and every log continues at
-`generation.first_index`. The logs begin behind the data, so a node that joins receives a snapshot.
+No revision, clock or fencing token goes backward (invariant 25). Keys keep their revisions, and every log
+continues at `generation.first_index`. The logs start after the restored data, so a joining node receives a
+snapshot.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ TERM = 1
 
 
 def barred_nodes(config: Config, header: BackupHeader) -> list[str]:
-    """Return the configured nodes that had been removed, and whose certificates would be valid again if they were members."""
+    """Return the configured nodes that were removed earlier and must not rejoin.
+
+    Their old certificates would become valid again if they were members.
+    """
     return (
         [name for name in config.cluster.members if name in header.removed_nodes]
         if config.security.credentials
@@ -49,14 +53,20 @@ def barred_nodes(config: Config, header: BackupHeader) -> list[str]:
 def check(config: Config, header: BackupHeader) -> None:
     """Raise `ConfigError` if the backup must not be restored with this configuration."""
     if config.cluster.id == header.cluster_id:
-        why = f"is {header.cluster_id!r}, as that of the backup; a restored cluster is another one, and old nodes must not fit"
         raise ConfigError(
-            [f'cluster.id {why}. Set it to "{header.cluster_id[:61]}-2", say, in the files of all nodes']
+            [
+                f"cluster.id is {header.cluster_id!r}, the same as in the backup. A restored cluster needs a "
+                "new id, so that the old nodes cannot join it. Set a new id on all nodes, for example "
+                f'"{header.cluster_id[:61]}-2"'
+            ]
         )
     if config.node.name in barred_nodes(config, header):
-        why = f"is {config.node.name}, which was removed from {header.cluster_id}; its old certificate would be a member's again"
         raise ConfigError(
-            [f"node.name {why}. Restore on another node, or give this one a new name and certificate"]
+            [
+                f"node.name is {config.node.name}, which was removed from {header.cluster_id}, and its old "
+                "certificate would become valid again. Restore on another node, or give this one a new name "
+                "and certificate"
+            ]
         )
 
 
@@ -64,23 +74,23 @@ def first_map(
     config: Config,
     header: BackupHeader,
     uid: str,
-    history: int,
+    generation_id: int,
     now_ms: int,
     allow_underreplicated: bool,
     trust_users: bool,
 ) -> ClusterMap:
-    """Return the map of the restored cluster, which has invited the other configured nodes. `history` is 64 random bits."""
-    cluster_map = found_alone(config, uid, history)
+    """Return the initial map of the restored cluster, in which the other configured nodes are invited."""
+    cluster_map = found_alone(config, uid, generation_id)
     barred = barred_nodes(config, header)
     for name, address in sorted(config.cluster.members.items()):
         if name != config.node.name and name not in barred:
             cluster_map.members.add(name=name, address=address)
             take_name(cluster_map, name)
-    for name in header.nodes:  # A name that is taken and is no member's counts as removed.
+    for name in header.nodes:  # A name that is taken but does not belong to a member counts as removed.
         take_name(cluster_map, name)
     cluster_map.restored_members.extend(member.name for member in cluster_map.members)
     cluster_map.has_lost_history = True
-    cluster_map.epoch = now_ms  # Clients take it for newer than theirs.
+    cluster_map.epoch = now_ms  # Clients must see this map as newer than the one that they have cached.
     cluster_map.access.CopyFrom(generation.inherited_rules(header.access, trust_users))
     cluster_map.restoring = not allow_underreplicated and len(cluster_map.members) > 1
     return cluster_map
@@ -95,53 +105,60 @@ def restore(
     store: Store,
     now_ms: int,
 ) -> None:
-    """Into an empty disk and store. The map is written last: no node starts on what an error or a crash leaves."""
+    """Write the backup's data to an empty disk and store.
+
+    The cluster map is written last, so that no node can start on the remains of a failed restore.
+    """
     me = cluster_map.members[0]
     shards = range(config.cluster.shards)
     data_format.raise_to(disk, cluster_map.level)
-    log = Wal(disk, config.storage.segment_size_bytes)
-    list(log.recover())
-    log.write(
+    wal = Wal(disk, config.storage.segment_size_bytes)
+    list(wal.recover())
+    wal.write(
         [NodeRecord(IDENTITY_RECORD, Identity(config.cluster.id, me.name, me.uid, 0, len(shards)).encode())]
     )
-    store.add_checksums()
     tables = [Table(shard, store) for shard in shards]
     states = [StateMachine(table) for table in tables]
     index = generation.first_index(max(header.cut, default=0), header.taken_ms, now_ms)
-    history = max(now_ms << 16, header.hlc) + 1
-    clock = max(history, _fill(store, states, chunks, history, index) + 1)
+    generation_hlc = max(now_ms << 16, header.hlc) + 1
+    clock = max(generation_hlc, _store_keys(store, states, chunks, generation_hlc, index) + 1)
     for state in states:
         state.applied = index
         state.applied_term = TERM
         state.horizon = index
-        state.clients.horizon = (
-            clock  # A write that was begun before may be in the backup: it is not executed again.
-        )
-        state.clients.time = (
-            clock  # Clients take their time from this node, which may be ahead of the other leaders.
-        )
+        # A write that started earlier may be in the backup, so its retry must not be executed.
+        state.clients.horizon = clock
+        # Clients take their time from this node, which may be ahead of the other leaders.
+        state.clients.time = clock
         state.sequences.raise_offset(header.sequence_offset)
-        state.table.put(HISTORY, history.to_bytes(8, "big"))
+        state.table.put(HISTORY, generation_hlc.to_bytes(8, "big"))
         state.place.configure(Configuration((me.name,)).to_command())
         state.before_freeze()
     states[0].place.change_map(ClusterCommand(map=cluster_map))
     store.commit({shard: tables[shard].freeze().items() for shard in shards})
-    promises = [HardStateRecord(shard, TERM, me.name, index) for shard in shards]
-    log.write([*promises, clock_record(clock + 1), NodeRecord(MAP_RECORD, cluster_map.SerializeToString())])
-    log.close()
+    hard_states = [HardStateRecord(shard, TERM, me.name, index) for shard in shards]
+    wal.write(
+        [*hard_states, clock_record(clock + 1), NodeRecord(MAP_RECORD, cluster_map.SerializeToString())]
+    )
+    wal.close()
 
 
-def _fill(
-    store: Store, states: list[StateMachine], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index
+def _store_keys(
+    store: Store,
+    states: list[StateMachine],
+    chunks: Iterable[BackupChunk],
+    generation_hlc: Hlc,
+    first_index: Index,
 ) -> Hlc:
-    """Store and count the keys. Return their latest stamp.
+    """Store and count the keys. Return their highest HLC timestamp.
 
-    Each lease is replaced by one with a new id in every shard that has keys of it. Its holder cannot renew that one, and an
-    operator can revoke it.
+    Each lease is replaced by a lease with a new id in every shard that has keys attached to it. The old
+    holder cannot renew the new lease, and an operator can revoke it.
     """
     rows: dict[Shard, list[Row]] = defaultdict(list)
     new_leases: dict[tuple[int, Shard], int] = {}
-    latest = size = 0
+    latest = 0
+    size = 0
     for chunk in chunks:
         columns = (
             chunk.keys,
@@ -153,17 +170,19 @@ def _fill(
             chunk.ttls_ms,
         )
         old_leases = chunk.leases or [0] * len(chunk.keys)
-        for key, value, revision, created, number, hlc, ttl_ms, old_lease in zip(
+        for key, value, revision, created, version, hlc, ttl_ms, old_lease in zip(
             *columns, old_leases, strict=True
         ):
             shard = shard_of(key, len(states))
             state = states[shard]
-            expires = lease = 0
+            expires = 0
+            lease = 0
             if old_lease:
                 if (old_lease, shard) not in new_leases:
-                    # No grant of this history has an index that is not above the first.
+                    # These ids cannot collide: all later grants in this generation have indexes above
+                    # `first_index`.
                     granted = lease_id(
-                        history, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT
+                        generation_hlc, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT
                     )
                     new_leases[old_lease, shard] = granted
                     state.expiry.leases.grant(granted, ttl_ms, 0)
@@ -173,7 +192,7 @@ def _fill(
                 expires = expiry(0, ttl_ms)
                 rows[shard].append((EXPIRING + expires.to_bytes(8, "big") + key, b""))
                 state.expiry.keys += 1
-            row = encode_version(revision, created, number, hlc, revision, "", 0, value, expires, lease)
+            row = encode_version(revision, created, version, hlc, revision, "", 0, value, expires, lease)
             rows[shard].append((DATA + key, row))
             state.keys += 1
         latest = max(latest, max(chunk.hlcs, default=0))

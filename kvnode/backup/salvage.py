@@ -1,7 +1,8 @@
-"""A backup from the data directories that are left when a majority is lost. Changes none of them.
+"""Builds a backup from the data directories that survive a loss of quorum, without modifying them.
 
-Of each shard the best log (Raft's order: last term, then length) is applied to its end, committed or not. Transactions end as
-any of their shards knows. That is no moment of the cluster, so `losses` says what may be wrong with it.
+For each shard, the most up-to-date log in Raft's order (last term, then length) is applied to its end,
+whether or not its entries were committed. A transaction counts as committed if any of its shards says so. The
+result is not a consistent snapshot, so the `losses` in its header describe what may be wrong.
 """
 
 from __future__ import annotations
@@ -31,25 +32,25 @@ from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
 
-NAMED_MAX = 20
-"""Of keys, and of transactions."""
+LISTED_MAX = 20
+"""The maximum number of keys, and of transactions, that the loss report lists."""
 
 
 class SurvivingDataDir(NamedTuple):
-    """One data directory."""
+    """The contents of one surviving data directory."""
 
     identity: Identity
     cluster_map: members_pb2.ClusterMap
     recovered: Recovered
     store: Store
     damaged: dict[Shard, dict[bytes, None]]
-    """Rows that the store takes for absent."""
+    """The keys of the corrupt rows in each shard. The store treats these rows as absent."""
     troubles: Sequence[str] = ()
-    """What else was wrong with it, in sentences."""
+    """Other problems found in the directory, as sentences for the loss report."""
 
 
 class _Replayed:
-    """One shard at the end of one log. Raises `Corrupt`."""
+    """The state of a shard after one log has been applied to its end. The constructor raises `Corrupt`."""
 
     def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
         self.source = source
@@ -57,11 +58,14 @@ class _Replayed:
         self.lost = [row[1:] for row in source.damaged.get(shard, ()) if row.startswith(DATA)]
         for space in (EXPIRING, LEASED) if self.lost else ():
             for row, _ in source.store.scan(shard, space, successor(space)):
-                if self.table.get(DATA + row[9:]) is None:  # What is lost cannot expire.
+                if self.table.get(DATA + row[9:]) is None:  # Drop the expiry index entries of lost keys.
                     self.table.delete(row)
         self.machine = machine = StateMachine(self.table)
         self.votes = {txn: vote.command for txn, vote in machine.transactions.prepared.items()}
-        self.ends: dict[Txn, TxnOutcome] = {**machine.transactions.ended, **machine.transactions.spreading}
+        self.outcomes: dict[Txn, TxnOutcome] = {
+            **machine.transactions.ended,
+            **machine.transactions.spreading,
+        }
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
             command = replication_pb2.Command.FromString(log.entry(index).data)
@@ -71,31 +75,33 @@ class _Replayed:
             if index > machine.applied:
                 machine.apply(log.entry(index))
                 machine.events.reset(index)
-                self._note_end(command)
+                self._record_outcome(command)
 
-    def _note_end(self, command: replication_pb2.Command) -> None:
+    def _record_outcome(self, command: replication_pb2.Command) -> None:
         if command.HasField("decide") or command.HasField("resolve"):
             txn = txn_of((command.decide if command.HasField("decide") else command.resolve).transaction)
             if not self.machine.transactions.is_forgotten(txn) and (
-                end := self.machine.transactions.end_of(txn)
+                outcome := self.machine.transactions.end_of(txn)
             ):
-                self.ends[txn] = end
+                self.outcomes[txn] = outcome
 
 
 class Salvage:
-    """Read `header`, whose `losses` a person should see first; then `chunks`."""
+    """A backup salvaged from data directories. Show `header.losses` to the operator, then read `chunks`."""
 
-    def __init__(self, remains: Sequence[SurvivingDataDir]) -> None:
-        """Raises `UnusableDirectory` for directories of different clusters."""
-        if len({(one.identity.cluster_id, one.cluster_map.history) for one in remains}) > 1:
-            whose = ", ".join(f"{one.identity.node} of {one.identity.cluster_id}" for one in remains)
+    def __init__(self, sources: Sequence[SurvivingDataDir]) -> None:
+        """Replay the best log of each shard. Raises `UnusableDirectory` if the clusters differ."""
+        if len({(source.identity.cluster_id, source.cluster_map.history) for source in sources}) > 1:
+            nodes = ", ".join(f"{source.identity.node} of {source.identity.cluster_id}" for source in sources)
             raise UnusableDirectory(
-                f"these are of different clusters, or of one that was founded twice: {whose}"
+                f"the data directories belong to different clusters, or to different generations: {nodes}"
             )
-        self._map = max((one.cluster_map for one in remains), key=lambda one: one.epoch)
-        self._troubles = [trouble for one in remains for trouble in one.troubles]
+        self._map = max((source.cluster_map for source in sources), key=lambda cluster_map: cluster_map.epoch)
+        self._problems = [problem for source in sources for problem in source.troubles]
         numbers = range(len(self._map.shards))
-        self._shards = {shard: best for shard in numbers if (best := self._best(shard, remains)) is not None}
+        self._shards = {
+            shard: best for shard in numbers if (best := self._replay_best_log(shard, sources)) is not None
+        }
         if (
             0 in self._shards
             and (logged := self._shards[0].machine.place.cluster_map)
@@ -103,125 +109,153 @@ class Salvage:
         ):
             self._map = logged
         self._commits = {
-            txn: end for one in self._shards.values() for txn, end in one.ends.items() if end.committed
+            txn: outcome
+            for replayed in self._shards.values()
+            for txn, outcome in replayed.outcomes.items()
+            if outcome.committed
         }
-        alive_ms = max(one.recovered.alive_ms for one in remains)
-        clock = max([alive_ms << 16, *(one.hlc for one in self._shards.values())])
-        self.header: BackupHeader = header_of(remains[0].identity.cluster_id, self._map, clock, alive_ms)
+        alive_ms = max(source.recovered.alive_ms for source in sources)
+        clock = max([alive_ms << 16, *(replayed.hlc for replayed in self._shards.values())])
+        self.header: BackupHeader = header_of(sources[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(
             self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers
         )
         self.header.sequence_offset = max(
-            (one.machine.sequences.offset for one in self._shards.values()), default=0
+            (replayed.machine.sequences.offset for replayed in self._shards.values()), default=0
         )
         self.header.losses.extend(self._losses())
 
-    def _best(self, shard: Shard, remains: Sequence[SurvivingDataDir]) -> _Replayed | None:
+    def _replay_best_log(self, shard: Shard, sources: Sequence[SurvivingDataDir]) -> _Replayed | None:
         logs: list[tuple[RaftLog, SurvivingDataDir]] = []
-        for one in remains:
+        for source in sources:
             try:
-                flushed = StateMachine.position(one.store.get(shard, META))
+                flushed = StateMachine.position(source.store.get(shard, META))
                 logs.append(
-                    (one.recovered.shard(shard).log(shard, flushed.index, flushed.term, 1 << 62), one)
+                    (source.recovered.shard(shard).log(shard, flushed.index, flushed.term, 1 << 62), source)
                 )
             except Corrupt:
-                self._troubles.append(
-                    f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged."
+                self._problems.append(
+                    f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt."
                 )
         logs.sort(
             key=lambda found: (found[0].last_term, found[0].last_index, not found[1].damaged.get(shard)),
             reverse=True,
         )
-        for log, one in logs:
+        for log, source in logs:
             try:
                 if log.last_index:
-                    return _Replayed(shard, one, log)
+                    return _Replayed(shard, source, log)
             except (Corrupt, InvariantViolated):
-                self._troubles.append(
-                    f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged."
+                self._problems.append(
+                    f"Shard {shard} of {source.identity.node} cannot be replayed: it is corrupt."
                 )
         stores: list[_Replayed] = []
-        for one in remains:
+        for source in sources:
             with suppress(Corrupt):
-                if next(one.store.scan(shard, DATA, successor(DATA)), None):
-                    stores.append(_Replayed(shard, one, RaftLog(0, 0)))
+                if next(source.store.scan(shard, DATA, successor(DATA)), None):
+                    stores.append(_Replayed(shard, source, RaftLog(0, 0)))
         if stores:
-            self._troubles.append(f"Shard {shard} is as the last flush left it: ALL LATER WRITES ARE LOST.")
+            self._problems.append(
+                f"Shard {shard} was recovered only up to its last flush: ALL LATER WRITES ARE LOST."
+            )
         return max(stores, key=lambda store: store.machine.applied, default=None)
 
     def chunks(self) -> Iterator[BackupChunk]:
-        """All keys."""
+        """Yield the keys of all shards."""
         commits = [
-            cuts_pb2.CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
+            cuts_pb2.CutCommit(
+                transaction=id_of(txn), succeeded=outcome.succeeded, committed_at=outcome.committed_at
+            )
             for txn in {
-                txn: None for one in self._shards.values() for txn in one.machine.transactions.prepared
+                txn: None
+                for replayed in self._shards.values()
+                for txn in replayed.machine.transactions.prepared
             }
-            if (end := self._commits.get(txn)) is not None
+            if (outcome := self._commits.get(txn)) is not None
         ]
-        for one in self._shards.values():
-            yield from ShardSnapshot(one.machine, one.table).slices(commits)
+        for replayed in self._shards.values():
+            yield from ShardSnapshot(replayed.machine, replayed.table).slices(commits)
 
     def _losses(self) -> Iterator[str]:
-        yield from self._troubles
-        for shard, place in enumerate(self._map.shards):
-            one = self._shards.get(shard)
-            if one is None:
-                yield f"Shard {shard}: ALL ITS KEYS ARE LOST. It was on {', '.join(place.now.voters)}."
+        yield from self._problems
+        for shard, placement in enumerate(self._map.shards):
+            replayed = self._shards.get(shard)
+            if replayed is None:
+                yield f"Shard {shard}: ALL ITS KEYS ARE LOST. It was on {', '.join(placement.now.voters)}."
                 continue
-            # A stamp is a date only if no clock has ever been ahead.
-            is_date = 0 < one.hlc >> 16 <= one.source.recovered.alive_ms + BOUND_AHEAD_MS
-            written = f"; its last entry is of {_time(one.hlc >> 16)}" if is_date else ""
-            ran = _time(one.source.recovered.alive_ms)
-            yield f"Shard {shard}: from {one.source.identity.node}, which ran until {ran}{written}."
-            if others := len(one.source.damaged.get(shard, ())) - len(one.lost):
-                yield f"Shard {shard}: {others} other rows are damaged, and left out: of transactions, of expiry, or of keys."
-            if one.lost:
-                yield f"Shard {shard}: damaged keys are lost, and later writes have taken them for absent: {_keys(one.lost)}."
+            # The HLC equals the wall time only if no clock has ever run ahead.
+            is_date = 0 < replayed.hlc >> 16 <= replayed.source.recovered.alive_ms + BOUND_AHEAD_MS
+            written = f"; its last entry was written at {_format_time(replayed.hlc >> 16)}" if is_date else ""
+            ran = _format_time(replayed.source.recovered.alive_ms)
+            yield f"Shard {shard}: from {replayed.source.identity.node}, which ran until {ran}{written}."
+            if others := len(replayed.source.damaged.get(shard, ())) - len(replayed.lost):
+                yield (
+                    f"Shard {shard}: {others} other rows are corrupt and were left out. "
+                    "They may have held transactions, expiry data or keys."
+                )
+            if replayed.lost:
+                yield (
+                    f"Shard {shard}: corrupt keys are lost, and later writes treated them as absent: "
+                    f"{_format_keys(replayed.lost)}."
+                )
         yield (
-            "Strong writes that were acknowledged later are lost, and of those just before it the ones that these nodes did "
-            "not have yet. Writes that nobody was told about may appear."
+            "Strong writes acknowledged after these times are lost, as are earlier ones that had not reached "
+            "these nodes yet. Writes that were never acknowledged may appear."
         )
-        torn = list(self._torn())
-        yield from torn[:NAMED_MAX]
-        if len(torn) > NAMED_MAX:
-            yield f"The same holds for {len(torn) - NAMED_MAX} more transactions."
-        yield "Where a shard is lost or far behind the others, transactions may be torn that no log tells of any more."
+        partial = list(self._partial_transactions())
+        yield from partial[:LISTED_MAX]
+        if len(partial) > LISTED_MAX:
+            yield f"{len(partial) - LISTED_MAX} more transactions are partially applied."
+        yield (
+            "If a shard is lost or lags far behind the others, there may be more partially applied "
+            "transactions that no log records."
+        )
         yield "Eventual writes that had not taken effect in these logs are lost."
-        yield f"Never start {', '.join(one.name for one in self._map.members)} with their old data directories again."
+        names = ", ".join(member.name for member in self._map.members)
+        yield f"Never start {names} with their old data directories again."
 
-    def _torn(self) -> Iterator[str]:
+    def _partial_transactions(self) -> Iterator[str]:
         votes: dict[Txn, dict[Shard, replication_pb2.PrepareCommand]] = {}
-        for shard, one in self._shards.items():
-            for txn, vote in one.votes.items():
+        for shard, replayed in self._shards.items():
+            for txn, vote in replayed.votes.items():
                 votes.setdefault(txn, {})[shard] = vote
         for txn, parts in votes.items():
-            end = self._commits.get(txn)
+            outcome = self._commits.get(txn)
             missing = [
-                shard for shard in next(iter(parts.values())).participants if not self._has(shard, txn)
+                shard
+                for shard in next(iter(parts.values())).participants
+                if not self._has_transaction(shard, txn)
             ]
             parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
-            if end is not None and missing:
+            if outcome is not None and missing:
                 branches = (
-                    vote.part.then if end.succeeded else vote.part.otherwise for vote in parts.values()
+                    vote.part.then if outcome.succeeded else vote.part.otherwise for vote in parts.values()
                 )
-                keys = _keys([key for branch in branches for key in written_keys(branch)])
-                there, gone = (", ".join(map(str, shards)) for shards in (parts, missing))
-                yield f"Transaction {txn} is there in shard {there} (keys: {keys}) and missing in shard {gone}."
+                keys = _format_keys([key for branch in branches for key in written_keys(branch)])
+                applied_in, missing_in = (", ".join(map(str, shards)) for shards in (parts, missing))
+                yield (
+                    f"Transaction {txn} is applied in shard {applied_in} (keys: {keys}) "
+                    f"and missing in shard {missing_in}."
+                )
 
-    def _has(self, shard: Shard, txn: Txn) -> bool:
-        """(A log may end with a decision that was never committed, and that the others have outvoted.)"""
-        one = self._shards.get(shard)
-        if one is None or txn in one.ends:
-            return one is not None and one.ends[txn].committed
-        return one.machine.transactions.state_of(txn) is not State.INIT
+    def _has_transaction(self, shard: Shard, txn: Txn) -> bool:
+        """Return True if the shard has prepared or committed the transaction.
+
+        An abort counts as missing, because a log may end with an uncommitted decision that the other replicas
+        overruled.
+        """
+        replayed = self._shards.get(shard)
+        if replayed is None or txn in replayed.outcomes:
+            return replayed is not None and replayed.outcomes[txn].committed
+        return replayed.machine.transactions.state_of(txn) is not State.INIT
 
 
-def _time(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     return (
         time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
     )
 
 
-def _keys(keys: list[bytes]) -> str:
-    more = f" and {len(keys) - NAMED_MAX} more" if len(keys) > NAMED_MAX else ""
-    return (", ".join(repr(key)[1:] for key in keys[:NAMED_MAX]) or "none") + more
+def _format_keys(keys: list[bytes]) -> str:
+    more = f" and {len(keys) - LISTED_MAX} more" if len(keys) > LISTED_MAX else ""
+    return (", ".join(repr(key)[1:] for key in keys[:LISTED_MAX]) or "none") + more

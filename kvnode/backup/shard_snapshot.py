@@ -1,4 +1,4 @@
-"""One shard's keys as of one applied index, read at leisure while the shard goes on."""
+"""A snapshot of one shard's keys at an applied index, which can be read while the shard keeps running."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvnode.storage.store import Row, successor
 
 SLICE_ROWS = 64
 SLICE_SIZE_BYTES = 64 * 1024
-"""Read in one turn of the event loop."""
+"""The limit on the data that is read in one event loop iteration."""
 
 
 def commits_of(state: StateMachine) -> list[CutCommit]:
-    """The decisions of which the shard is the anchor, as long as a participant may lack them (invariant 10)."""
+    """Return the commits that this shard anchors and that a participant may still lack (invariant 10)."""
     return [
         CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
         for txn, end in state.transactions.spreading.items()
@@ -30,7 +30,7 @@ def commits_of(state: StateMachine) -> list[CutCommit]:
 
 
 def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
-    """Append the keys of `part` to `chunk`. Either may lack the column of leases, which must stay aligned with the keys."""
+    """Append the keys of `part` to `chunk`, keeping the optional lease column aligned with the keys."""
     if part.leases and not chunk.leases:
         chunk.leases.extend([0] * len(chunk.keys))
     chunk.MergeFrom(part)
@@ -39,16 +39,16 @@ def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
 
 
 class ShardSnapshot:
-    """`table` is that of `state`."""
+    """A point-in-time view of the keys of a shard that start with a prefix."""
 
     def __init__(self, state: StateMachine, table: Table, prefix: bytes = b"") -> None:
-        """Raises `DamagedRow`."""
+        """Capture the current state of `state` and its `table`. Raises `CorruptRow`."""
         self._prefix = prefix
         self._age_ms = state.expiry.age_ms
         self._leases = dict(state.expiry.leases.living)
         self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
         self.missing = 0 if prefix else state.keys
-        """Keys that the shard has counted, and that were not read: in the end none, unless the store has lost rows."""
+        """The number of keys not read yet. If it is not 0 at the end, the store has lost rows."""
         self._staged = {
             (txn, succeeded): (vote.index, list(effects_of(branch, state)))
             for txn, vote in state.transactions.prepared.items()
@@ -57,11 +57,14 @@ class ShardSnapshot:
         }
 
     def slices(self, commits: Iterable[CutCommit]) -> Iterator[BackupChunk]:
-        """The keys in order, once. Transactions that the shard has voted for are in it if they are among `commits`."""
+        """Yield the keys in order, with the writes of the prepared transactions in `commits` applied.
+
+        A snapshot can be read only once.
+        """
         keys: list[bytes] = []
         versions: list[Version] = []
         size = 0
-        for count, (key, row) in enumerate(self._with(commits), 1):
+        for count, (key, row) in enumerate(self._rows_with_commits(commits), 1):
             version = decode_version(row)
             size += len(row)
             if version.value is not None:
@@ -74,7 +77,7 @@ class ShardSnapshot:
                 size = 0
         yield self._chunk(keys, versions)
 
-    def _with(self, commits: Iterable[CutCommit]) -> Iterable[Row]:
+    def _rows_with_commits(self, commits: Iterable[CutCommit]) -> Iterable[Row]:
         written: dict[bytes, bytes] = {}
         for commit in commits:
             index, effects = self._staged.get((txn_of(commit.transaction), commit.succeeded), (0, []))
@@ -98,20 +101,20 @@ class ShardSnapshot:
         if not keys:
             return BackupChunk()
         self._count(len(keys))
-        leases = [one.lease for one in versions]
+        leases = [version.lease for version in versions]
         return BackupChunk(
             keys=keys,
-            values=[one.value or b"" for one in versions],
-            revisions=[one.revision for one in versions],
-            create_revisions=[one.create_revision for one in versions],
-            versions=[one.version for one in versions],
-            hlcs=[one.hlc for one in versions],
-            ttls_ms=[self._ttl_ms(one) for one in versions],
+            values=[version.value or b"" for version in versions],
+            revisions=[version.revision for version in versions],
+            create_revisions=[version.create_revision for version in versions],
+            versions=[version.version for version in versions],
+            hlcs=[version.hlc for version in versions],
+            ttls_ms=[self._ttl_ms(version) for version in versions],
             leases=leases if any(leases) else [],
         )
 
     def _ttl_ms(self, version: Version) -> int:
-        """Return the time left. A leased key gets its lease's whole TTL, because the holder may count on that."""
+        """Return the remaining TTL. A leased key gets the lease's full TTL, which its holder may rely on."""
         if version.lease:
             return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
         return max(1, version.expires - 1 - self._age_ms) if version.expires else 0
@@ -119,9 +122,18 @@ class ShardSnapshot:
 
 def _row(effect: Write, revision: int, hlc: int) -> bytes:
     _, value, old, (expires, lease) = effect
-    created, number = (
+    created, version = (
         (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
     )
     return encode_version(
-        revision, created, number, max(hlc, old.hlc + 1 if old else 0), revision, "", 0, value, expires, lease
+        revision,
+        created,
+        version,
+        max(hlc, old.hlc + 1 if old else 0),
+        revision,
+        "",
+        0,
+        value,
+        expires,
+        lease,
     )

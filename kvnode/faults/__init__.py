@@ -1,1 +1,1 @@
-"""What a node does to itself when it is asked to: faults of its links, its disk and its clock (`faults.enabled`)."""
+"""Fault injection for a node's network links, disk and clock. It requires `faults.enabled`."""

@@ -1,4 +1,4 @@
-"""A wall clock that is wrong, as injected. Offsets add up, and so do the drifts of rates."""
+"""A wall clock with injected offsets and drift. The errors of concurrent faults add up."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from kvnode.types import Seconds
 
 
 class ClockError(NamedTuple):
-    """One fault: how far ahead, how fast beyond 1, and since when on the event loop's clock."""
+    """One clock fault: an offset, a drift (the rate minus 1), and its start on the event loop's clock."""
 
     offset_ms: int
     drift: float
@@ -17,7 +17,7 @@ class ClockError(NamedTuple):
 
 
 class FaultyClock:
-    """Unix milliseconds, as a function."""
+    """A callable that returns Unix milliseconds with the injected errors added."""
 
     def __init__(self, wall_ms: Callable[[], int], now: Callable[[], Seconds]) -> None:
         self._wall_ms = wall_ms
@@ -25,7 +25,7 @@ class FaultyClock:
         self._errors: Sequence[ClockError] = ()
 
     def set(self, errors: Sequence[ClockError]) -> None:
-        """From now on it is wrong by these. The true time is back at once where there are none."""
+        """Replace the injected errors. With none, the clock jumps back to the true time."""
         self._errors = errors
 
     def __call__(self) -> int:

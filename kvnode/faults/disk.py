@@ -1,7 +1,7 @@
-"""A disk that is slow, full or broken, as injected.
+"""A disk wrapper that injects delays, lack of space and sync failures.
 
-`set` is called on the event loop's thread, everything else on the threads of the log and the store; a delay blocks those and
-never the event loop. Invariant: a sync that was made to fail fails everything after it, whatever is healed, as `RealDisk`'s do.
+`set` runs on the event loop's thread. I/O runs on the WAL and store threads, so a delay never blocks the
+event loop. As with `RealDisk`, all writes fail after a failed sync, even if the fault is healed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvnode.types import Seconds
 
 
 class DiskFaults(NamedTuple):
-    """All injected faults together."""
+    """The combined effect of all injected disk faults."""
 
     delay: Seconds = 0.0
     full: bool = False
@@ -23,108 +23,93 @@ class DiskFaults(NamedTuple):
 
 
 class FaultyDisk:
-    """`Disk` over another one."""
+    """A `Disk` that applies injected faults and delegates to another disk."""
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._trouble = DiskFaults()
+        self._faults = DiskFaults()
         self._changed = threading.Condition()
         self._failed = ""
 
-    def set(self, trouble: DiskFaults) -> None:
-        """From now on the disk is so. What is delayed goes on as soon as the new delay is over."""
+    def set(self, faults: DiskFaults) -> None:
+        """Replace the injected faults. Operations that are already delayed switch to the new delay."""
         with self._changed:
-            self._trouble = trouble
+            self._faults = faults
             self._changed.notify_all()
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        """See `Disk.write`."""
         self._check()
         self._delay()
         self._disk.write(name, offset, data)
 
     def sync(self, name: str) -> None:
-        """See `Disk.sync`."""
         self._check()
         self._delay()
-        if self._trouble.fail:
-            self._failed = f"cannot sync {name}: input/output error (an injected fault). Start the node again"
+        if self._faults.fail:
+            self._failed = f"cannot sync {name}: input/output error (an injected fault). Restart the node"
             raise DiskFailed(self._failed)
         self._disk.sync(name)
 
     def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
-        """See `Disk.preallocate`."""
         self._check()
-        if self._trouble.full:
+        if self._faults.full:
             raise OutOfSpace(f"{name}: no space for {size_bytes} bytes (an injected fault)")
         self._disk.preallocate(name, size_bytes, ignore_quota)
 
     def free_bytes(self) -> int:
-        """See `Disk.free_bytes`."""
-        return 0 if self._trouble.full else self._disk.free_bytes()
+        return 0 if self._faults.full else self._disk.free_bytes()
 
     def usage(self) -> DiskUsage:
-        """See `Disk.usage`."""
         usage = self._disk.usage()
-        return usage._replace(free_bytes=0) if self._trouble.full else usage
+        return usage._replace(free_bytes=0) if self._faults.full else usage
 
     def restore_ballast(self) -> bool:
-        """See `Disk.restore_ballast`."""
-        return not self._trouble.full and self._disk.restore_ballast()
+        return not self._faults.full and self._disk.restore_ballast()
 
     def _check(self) -> None:
         if self._failed:
             raise DiskFailed(self._failed)
 
     def _delay(self) -> None:
-        """Blocks the calling thread."""
-        if not self._trouble.delay:
+        """Block the calling thread for the injected delay."""
+        if not self._faults.delay:
             return
         began = time.monotonic()
         with self._changed:
-            while (left := began + self._trouble.delay - time.monotonic()) > 0:
+            while (left := began + self._faults.delay - time.monotonic()) > 0:
                 self._changed.wait(left)
 
-    # What passes, until a sync has failed.
+    # These operations fail only after a failed sync.
 
     def sync_directory(self) -> None:
-        """See `Disk.sync_directory`."""
         self._check()
         self._disk.sync_directory()
 
     def rename(self, name: str, new_name: str) -> None:
-        """See `Disk.rename`."""
         self._check()
         self._disk.rename(name, new_name)
 
     def remove(self, name: str) -> None:
-        """See `Disk.remove`."""
         self._check()
         self._disk.remove(name)
 
     def release_ballast(self) -> None:
-        """See `Disk.release_ballast`."""
         self._check()
         self._disk.release_ballast()
 
-    # What always passes.
+    # Faults never affect these operations.
 
     def names(self) -> list[str]:
-        """See `Disk.names`."""
         return self._disk.names()
 
     def size(self, name: str) -> int:
-        """See `Disk.size`."""
         return self._disk.size(name)
 
     def read(self, name: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
-        """See `Disk.read`."""
         return self._disk.read(name, offset, size_bytes)
 
     def close(self, name: str) -> None:
-        """See `Disk.close`."""
         self._disk.close(name)
 
     def random_bytes(self, size_bytes: int) -> bytes:
-        """See `Disk.random_bytes`."""
         return self._disk.random_bytes(size_bytes)

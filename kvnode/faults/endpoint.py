@@ -1,7 +1,7 @@
-"""The receiving side of the peer protocols, where requests get lost or come late, as injected.
+"""A peer endpoint wrapper that drops or delays incoming requests according to the injected faults.
 
-A lost request is never handled and, as far as the peer can tell, never answered: on a stream that holds up what comes behind
-it, as a lost segment does on a TCP connection, until the peer gives the stream up or the fault ends.
+A dropped request is never handled, and the peer sees no response. On a stream it blocks the later requests,
+like a lost TCP segment, until the peer abandons the stream or the fault ends.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ from kvnode.peer.transport import PeerEndpoint
 
 
 class FaultyEndpoint:
-    """`PeerEndpoint` before another one."""
+    """A `PeerEndpoint` that applies injected link faults and delegates to another endpoint."""
 
     def __init__(self, endpoint: PeerEndpoint, links: Links) -> None:
         self._endpoint = endpoint
         self._links = links
-        self._lanes = OrderedDelays(links.loop)
+        self._ordered = OrderedDelays(links.loop)
 
     async def handle(self, request: Any) -> Any:
-        """See `Endpoint.handle`."""
+        """Handle a request after the injected delay, unless it is dropped."""
         sender = request.message.from_node
         delay = self._links.draw(sender, IN)
         if delay is None:
-            await self._lose(request)
+            await self._drop(request)
         lane = (sender, type(request)) if type(request) in ORDERED else None
-        if lane is None or (not delay and self._lanes.is_free(lane)):
+        if lane is None or (not delay and self._ordered.is_free(lane)):
             if delay:
                 await self._links.wait(sender, delay)
         else:
-            turn = self._lanes.enter(lane)
+            slot = self._ordered.enter(lane)
             try:
                 if delay:
                     await self._links.wait(sender, delay)
-                await turn.come()
+                await slot.come()
             finally:
-                turn.leave()
+                slot.leave()
         return await self._endpoint.handle(request)
 
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse:
-        """See `Endpoint.install_snapshot`."""
+        """Receive a snapshot. Loss and delay apply to its first part, and a partition to every part."""
         return await self._endpoint.install_snapshot(self._parts(requests))
 
     async def _parts(self, requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
@@ -56,23 +56,23 @@ class FaultyEndpoint:
             sender = request.message.from_node
             delay = self._links.draw(sender, IN) if first else 0.0
             if delay is None or self._links.is_cut(sender, IN):
-                await self._lose(request)
+                await self._drop(request)
             elif delay:
                 await self._links.wait(sender, delay)
             first = False
             yield request
 
-    async def _lose(self, request: Any) -> None:
-        """Raises `Unavailable` when the fault ends, so that a stream stalls no longer; or when nobody waits any more."""
+    async def _drop(self, request: Any) -> None:
+        """Stall, then raise `Unavailable` when the fault ends or the sender must have timed out."""
         task = asyncio.current_task()
         assert task is not None
-        task.add_done_callback(
-            lambda done: done.cancelled() or done.exception()
-        )  # (its stream may be gone by then)
+        # Retrieve the exception here, because the task's stream may be closed before it is raised.
+        task.add_done_callback(lambda done: done.cancelled() or done.exception())
         sender = request.message.from_node
         if isinstance(request, failure_detection_pb2.HeartbeatRequest):
-            # Its sender gives up soon; and to be refused, or reset, would tell it that something listens here, or died.
+            # The sender times out soon. An earlier error would give its failure detector information that a
+            # silent network does not.
             await asyncio.sleep(GIVEN_UP_AFTER)
         else:
             await self._links.wait(sender, GIVEN_UP_AFTER)
-        raise Unavailable(f"a message of {sender} was lost: a fault is injected here (kvctl fault list)")
+        raise Unavailable(f"a message from {sender} was dropped by an injected fault (see kvctl fault list)")

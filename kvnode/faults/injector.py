@@ -1,7 +1,7 @@
-"""Which faults last, and until when; and the node's ports with all of them in between.
+"""Tracks a node's injected faults, and wraps its disk, clock and transport so that they take effect.
 
-Owns the faults' ids and their ends: every fault ends by itself, by the event loop's clock, or earlier when it is healed. Faults
-live in memory only. Everything runs on the event loop; `FaultyDisk` hands over to the threads.
+Every fault expires by the event loop's clock, or ends earlier when it is healed. Faults are not persisted.
+Everything here runs on the event loop, and `FaultyDisk` passes its faults to the I/O threads.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ logger = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Active:
-    """A fault that lasts."""
+class _ActiveFault:
+    """An active fault with its start time and expiry timer."""
 
     fault: fault_pb2.InjectedFault
     since: Seconds
     timer: asyncio.TimerHandle
 
-    def told(self) -> fault_pb2.InjectedFault:
-        """As clients see it."""
-        told = fault_pb2.InjectedFault()
-        told.CopyFrom(self.fault)
-        told.remaining_ms = max(0, round((self.timer.when() - asyncio.get_running_loop().time()) * 1000))
-        return told
+    def to_proto(self) -> fault_pb2.InjectedFault:
+        """Return a copy of the fault with its remaining time filled in."""
+        fault = fault_pb2.InjectedFault()
+        fault.CopyFrom(self.fault)
+        fault.remaining_ms = max(0, round((self.timer.when() - asyncio.get_running_loop().time()) * 1000))
+        return fault
 
 
 class Injector:
-    """One node's faults."""
+    """Injects, lists and heals the faults of a node."""
 
     def __init__(
         self,
@@ -60,11 +60,11 @@ class Injector:
         self._me = me
         self._loop = env.loop
         self._peers = peers
-        """The other members."""
+        """Returns the names of the other members."""
         self._links = Links(env.loop, random.Random())
         self._disk = FaultyDisk(env.disk)
         self._clock = FaultyClock(env.wall_ms, env.loop.time)
-        self._active: dict[str, _Active] = {}
+        self._active: dict[str, _ActiveFault] = {}
         self._last_id = 0
         self.env = replace(
             env,
@@ -73,55 +73,66 @@ class Injector:
             transport=FaultyTransport(env.transport, self._links),
         )
         self._on_disk_full = on_disk_full
-        """Told when the disk becomes full: a node finds out by itself only when the space that it reserved is used up."""
+        """Called when a full disk is injected. The node would not notice until its reserved space ran out."""
         logger.warning(
             "FAULT INJECTION IS ENABLED: anyone who can reach this node can break it (faults.enabled)"
         )
 
     def endpoint(self, endpoint: PeerEndpoint) -> FaultyEndpoint:
-        """The node's endpoint, with the faults before it."""
+        """Wrap the node's peer endpoint so that link faults apply to incoming requests."""
         return FaultyEndpoint(endpoint, self._links)
 
-    def inject(self, wanted: fault_pb2.InjectedFault) -> fault_pb2.InjectedFault:
-        """Begins a fault. Raises `InvalidRequest`; `Overloaded` when there are too many."""
-        check(wanted, self._me, self._peers(), (active.fault for active in self._active.values()))
+    def inject(self, requested: fault_pb2.InjectedFault) -> fault_pb2.InjectedFault:
+        """Start a fault, and return it with its id.
+
+        Raises:
+            InvalidRequest: The fault is invalid.
+            Overloaded: The maximum number of faults is already active.
+        """
+        check(requested, self._me, self._peers(), (active.fault for active in self._active.values()))
         if len(self._active) >= limits.FAULTS_MAX:
             raise Overloaded(f"{self._me} already has {limits.FAULTS_MAX} faults, the maximum: heal some")
         self._last_id += 1
         fault = fault_pb2.InjectedFault()
-        fault.CopyFrom(wanted)
+        fault.CopyFrom(requested)
         fault.id = str(self._last_id)
-        fault.duration_ms = wanted.duration_ms or DURATION_MS_DEFAULT
-        timer = self._loop.call_later(fault.duration_ms / 1000, self._end, fault.id, "its time is over")
-        active = self._active[fault.id] = _Active(fault, self._loop.time(), timer)
+        fault.duration_ms = requested.duration_ms or DURATION_MS_DEFAULT
+        timer = self._loop.call_later(fault.duration_ms / 1000, self._end, fault.id, "expired")
+        active = self._active[fault.id] = _ActiveFault(fault, self._loop.time(), timer)
         self._apply()
-        logger.warning("fault injected", fault=fault.id, seconds=fault.duration_ms / 1000, **_words(fault))
+        logger.warning(
+            "fault injected", fault=fault.id, seconds=fault.duration_ms / 1000, **_log_fields(fault)
+        )
         if fault.disk.full:
             self._on_disk_full()
-        return active.told()
+        return active.to_proto()
 
     def lasting(self) -> list[fault_pb2.InjectedFault]:
-        """What lasts, in the order in which it began."""
-        return [active.told() for active in self._active.values()]
+        """Return the active faults, oldest first."""
+        return [active.to_proto() for active in self._active.values()]
 
     def heal(self, fault_id: str) -> list[fault_pb2.InjectedFault]:
-        """Ends one fault, or all: those that were ended. Raises `InvalidRequest` for an id that was never given."""
+        """End one fault, or all faults if `fault_id` is empty, and return those that were ended.
+
+        Raises:
+            InvalidRequest: No fault has ever had this id.
+        """
         known = fault_id.isascii() and fault_id.isdigit() and 0 < int(fault_id) <= self._last_id
         if fault_id and not known:
             raise InvalidRequest("id", f"{self._me} does not know fault {fault_id!r}: see kvctl fault list")
-        healed = [active.told() for name, active in self._active.items() if fault_id in ("", name)]
+        healed = [active.to_proto() for name, active in self._active.items() if fault_id in ("", name)]
         for fault in healed:
             self._end(fault.id, "healed")
         return healed
 
-    def _end(self, fault_id: str, why: str) -> None:
+    def _end(self, fault_id: str, reason: str) -> None:
         active = self._active.pop(fault_id)
         active.timer.cancel()
         self._apply()
-        logger.warning("fault ended", fault=fault_id, why=why, **_words(active.fault))
+        logger.warning("fault ended", fault=fault_id, reason=reason, **_log_fields(active.fault))
 
     def _apply(self) -> None:
-        by_kind: dict[str | None, list[_Active]] = {}
+        by_kind: dict[str | None, list[_ActiveFault]] = {}
         for active in self._active.values():
             by_kind.setdefault(active.fault.WhichOneof("fault"), []).append(active)
         self._links.set({active.fault.id: active.fault.link for active in by_kind.get("link", ())})
@@ -134,8 +145,8 @@ class Injector:
         )
 
 
-def _words(fault: fault_pb2.InjectedFault) -> dict[str, object]:
-    """What a fault is, for the log."""
+def _log_fields(fault: fault_pb2.InjectedFault) -> dict[str, object]:
+    """Return the fault's kind and parameters as log fields."""
     kind = fault.WhichOneof("fault")
     assert kind is not None
     return {"kind": kind, **MessageToDict(getattr(fault, kind), preserving_proto_field_name=True)}

@@ -1,7 +1,7 @@
-"""What injected faults do to messages: the draw of each message's fate, and the waiting that comes of it.
+"""Decides which messages the injected link faults drop, and delays the others.
 
-Owns which link faults last. Never looks into a message. Faults of one link add up: a message is lost if any of them loses it,
-and late by the sum of their delays. Invariant: what waits here waits no longer than the fault for which it does.
+The faults of a link add up: a message is dropped if any fault drops it, and is delayed by the sum of their
+delays. A delay ends early when a fault of that link ends.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ IN = fault_pb2.LINK_DIRECTION_IN
 OUT = fault_pb2.LINK_DIRECTION_OUT
 BOTH_WAYS = (fault_pb2.LINK_DIRECTION_UNSPECIFIED, fault_pb2.LINK_DIRECTION_BOTH)
 ORDERED = (failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest)
-"""Requests that arrive in the order of the calls, unless lost (`peer.transport`)."""
+"""The request types that must arrive in the order in which they were sent (see `peer.transport`)."""
 GIVEN_UP_AFTER: Seconds = 15.0
-"""A connection on which nothing comes through is given up after so long (gRPC's keepalive, `peer.grpc_transport`)."""
+"""The time after which gRPC's keepalive closes a silent connection (see `peer.grpc_transport`)."""
 
 
 class Links:
-    """All links of this node."""
+    """The active faults of all links between this node and its peers."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
         self.loop = loop
@@ -35,14 +35,14 @@ class Links:
         self._waiting: dict[asyncio.Future[None], NodeName] = {}
 
     def set(self, faults: Mapping[str, fault_pb2.LinkFault]) -> None:
-        """From now on these faults last, by id, and no others. What waits for one that has ended goes on."""
+        """Replace the active faults, keyed by id, and release the messages delayed on a healed link."""
         ended = [fault.peer for fault_id, fault in self._faults.items() if fault_id not in faults]
         self._faults = faults
         for future, peer in list(self._waiting.items()):
             if "" in ended or peer in ended:
                 resolve(future, None)
 
-    def _hurting(self, peer: NodeName, direction: Direction) -> list[fault_pb2.LinkFault]:
+    def _matching_faults(self, peer: NodeName, direction: Direction) -> list[fault_pb2.LinkFault]:
         return [
             fault
             for fault in self._faults.values()
@@ -50,20 +50,20 @@ class Links:
         ]
 
     def is_cut(self, peer: NodeName, direction: Direction) -> bool:
-        """Whether nothing passes."""
-        return any(fault.loss >= 1 for fault in self._hurting(peer, direction))
+        """Return True if a fault drops all messages in this direction."""
+        return any(fault.loss >= 1 for fault in self._matching_faults(peer, direction))
 
     def draw(self, peer: NodeName, direction: Direction) -> Seconds | None:
-        """How late one message comes; None: never."""
+        """Return a random delay for one message, or None if the message is dropped."""
         delay_ms = 0.0
-        for fault in self._hurting(peer, direction):
+        for fault in self._matching_faults(peer, direction):
             if self._rng.random() < fault.loss:
                 return None
             delay_ms += fault.delay_ms + self._rng.random() * fault.jitter_ms
         return delay_ms / 1000
 
     async def wait(self, peer: NodeName, delay: Seconds) -> None:
-        """Waits so long, or until a fault of the peer's link ends."""
+        """Wait for `delay` seconds, or until a fault of the link to `peer` ends."""
         future: asyncio.Future[None] = self.loop.create_future()
         self._waiting[future] = peer
         try:
@@ -74,39 +74,39 @@ class Links:
 
 
 class OrderedDelays:
-    """Whatever each is delayed, those in one lane leave in the order in which they came."""
+    """Keeps the messages of each lane in FIFO order, even if their delays differ."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._last: dict[Hashable, asyncio.Future[None]] = {}
 
     def is_free(self, lane: Hashable) -> bool:
-        """Whether nobody waits in it."""
+        """Return True if no message is waiting in the lane."""
         return lane not in self._last
 
     def enter(self, lane: Hashable) -> DelaySlot:
-        """A place behind all who are in the lane."""
+        """Return a slot at the end of the lane."""
         left: asyncio.Future[None] = self._loop.create_future()
-        turn = DelaySlot(self._last.get(lane), left)
+        slot = DelaySlot(self._last.get(lane), left)
         self._last[lane] = left
         left.add_done_callback(lambda done: self._last.pop(lane) if self._last.get(lane) is done else None)
-        return turn
+        return slot
 
 
 class DelaySlot:
-    """A place in a lane. Whoever has one must `leave` it, however it ends."""
+    """A message's position in a lane. The owner must call `leave`, even after an error."""
 
     def __init__(self, before: asyncio.Future[None] | None, left: asyncio.Future[None]) -> None:
         self._before = before
         self._left = left
 
     async def come(self) -> None:
-        """Waits until those before have left."""
+        """Wait until all earlier messages have left the lane."""
         if self._before is not None:
             await asyncio.shield(self._before)
 
     def leave(self) -> None:
-        """Those behind may go once this step of the event loop is over, and when those before have left, too."""
+        """Release the next message in a later loop iteration, once all earlier messages have left too."""
         if self._before is None or self._before.done():
             resolve(self._left, None)
         else:

@@ -1,7 +1,8 @@
-"""A transport whose messages get lost or come late, as injected: requests where they leave, answers where they arrive.
+"""A transport wrapper that drops or delays outgoing requests and their responses, as injected.
 
-A lost call ends as on a silent network: with `PeerUnreachable` at its time-out, or when the connection is given up. A lost
-*answer* ends so too, and the peer has acted. A call that is late for longer than its time-out was never sent.
+A dropped request fails as on a silent network: with `PeerUnreachable`, at its timeout or the keepalive
+timeout. A dropped response fails in the same way, although the peer has handled the request. A request that
+is delayed beyond its timeout is never sent.
 """
 
 from __future__ import annotations
@@ -19,41 +20,43 @@ from kvnode.types import NodeName, Seconds
 
 
 class FaultyTransport(PostsByCall):
-    """`Transport` over another one."""
+    """A `Transport` that applies injected link faults and delegates to another transport."""
 
     def __init__(self, transport: Transport, links: Links) -> None:
         super().__init__()
         self._transport = transport
         self._links = links
         self._loop = links.loop
-        self._lanes = OrderedDelays(links.loop)
+        self._ordered = OrderedDelays(links.loop)
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
-        """See `Transport.call`."""
         lane = (to, type(request)) if type(request) in ORDERED else None
-        return await self._carry(to, timeout, lambda left: self._transport.call(to, request, left), lane)
+        return await self._send_with_faults(
+            to, timeout, lambda remaining: self._transport.call(to, request, remaining), lane
+        )
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """See `Transport.forward`."""
-        return await self._carry(to, timeout, lambda left: self._transport.forward(to, request, left, hops))
+        return await self._send_with_faults(
+            to, timeout, lambda remaining: self._transport.forward(to, request, remaining, hops)
+        )
 
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
-        """See `Transport.install_snapshot`. A cut in its middle ends the stream there; the peer leaves everything as it was."""
+        """Send a snapshot. A partition ends the stream early, and the peer discards what it received."""
 
-        async def send(left: Seconds) -> replication_pb2.InstallSnapshotResponse:
-            parts = _UntilCut(requests, lambda: self._links.is_cut(to, OUT))
-            response = await self._transport.install_snapshot(to, parts, left)
+        async def send(remaining: Seconds) -> replication_pb2.InstallSnapshotResponse:
+            parts = _UntilPartitioned(requests, lambda: self._links.is_cut(to, OUT))
+            response = await self._transport.install_snapshot(to, parts, remaining)
             if parts.cut:
-                await self._lose(to, self._loop.time() + left)
+                await self._drop(to, self._loop.time() + remaining)
             return response
 
-        response: replication_pb2.InstallSnapshotResponse = await self._carry(to, timeout, send)
+        response: replication_pb2.InstallSnapshotResponse = await self._send_with_faults(to, timeout, send)
         return response
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
-        """See `Transport.watch`. A stream has no gaps: once it has met a cut it stays silent."""
+        """Open a watch stream. It stays silent after a partition, because a stream cannot have gaps."""
         was_cut = False
 
         def arrive(response: Any) -> None:
@@ -65,50 +68,49 @@ class FaultyTransport(PostsByCall):
         return self._transport.watch(to, arrive, on_end)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
-        """See `Transport.set_peers`."""
         self._transport.set_peers(addresses)
 
     async def close(self) -> None:
-        """See `Transport.close`."""
         await self._transport.close()
 
-    async def _carry(
+    async def _send_with_faults(
         self, to: NodeName, timeout: Seconds, send: Callable[[Seconds], Awaitable[Any]], lane: object = None
     ) -> Any:
         deadline = self._loop.time() + timeout
-        await self._depart(to, deadline, lane)
-        # (No other task runs between the departure and the first step of `send`: that keeps the order of a lane.)
+        await self._delay_request(to, deadline, lane)
+        # No other task runs between `_delay_request` and the first step of `send`, which preserves the lane's
+        # order.
         try:
-            answer = await send(max(0.001, deadline - self._loop.time()))
+            response = await send(max(0.001, deadline - self._loop.time()))
         except KvnodeError:
-            await self._arrive(to, deadline)
+            await self._delay_response(to, deadline)
             raise
-        await self._arrive(to, deadline)
-        return answer
+        await self._delay_response(to, deadline)
+        return response
 
-    async def _depart(self, to: NodeName, deadline: Seconds, lane: object) -> None:
-        """Waits as long as the request is late. Raises `PeerUnreachable` when it is lost."""
+    async def _delay_request(self, to: NodeName, deadline: Seconds, lane: object) -> None:
+        """Wait for the request's injected delay. Raises `PeerUnreachable` if the request is dropped."""
         delay = self._links.draw(to, OUT)
         if delay is None:
-            await self._lose(to, deadline)
-        elif lane is None or (not delay and self._lanes.is_free(lane)):
+            await self._drop(to, deadline)
+        elif lane is None or (not delay and self._ordered.is_free(lane)):
             await self._wait(to, delay, deadline)
         else:
-            turn = self._lanes.enter(lane)
+            slot = self._ordered.enter(lane)
             try:
                 await self._wait(to, delay, deadline)
                 async with asyncio.timeout(deadline - self._loop.time()):
-                    await turn.come()
+                    await slot.come()
             except TimeoutError:
                 raise _unreachable(to) from None
             finally:
-                turn.leave()
+                slot.leave()
 
-    async def _arrive(self, to: NodeName, deadline: Seconds) -> None:
-        """The same for the answer."""
+    async def _delay_response(self, to: NodeName, deadline: Seconds) -> None:
+        """Wait for the response's injected delay. Raises `PeerUnreachable` if the response is dropped."""
         delay = self._links.draw(to, IN)
         if delay is None:
-            await self._lose(to, deadline)
+            await self._drop(to, deadline)
         else:
             await self._wait(to, delay, deadline)
 
@@ -118,17 +120,17 @@ class FaultyTransport(PostsByCall):
             if self._loop.time() >= deadline:
                 raise _unreachable(to)
 
-    async def _lose(self, to: NodeName, deadline: Seconds) -> None:
+    async def _drop(self, to: NodeName, deadline: Seconds) -> None:
         await asyncio.sleep(min(GIVEN_UP_AFTER, max(0.0, deadline - self._loop.time())))
         raise _unreachable(to)
 
 
 def _unreachable(peer: NodeName) -> PeerUnreachable:
-    return PeerUnreachable(f"{peer} did not answer in time (a fault is injected here: kvctl fault list)")
+    return PeerUnreachable(f"{peer} did not respond in time: a fault is injected (see kvctl fault list)")
 
 
-class _UntilCut:
-    """Parts of a snapshot, until the link is cut."""
+class _UntilPartitioned:
+    """Yields the parts of a snapshot until the link is partitioned."""
 
     def __init__(self, requests: AsyncIterable[Any], is_cut: Callable[[], bool]) -> None:
         self._requests = requests

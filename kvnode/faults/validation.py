@@ -1,4 +1,4 @@
-"""Whether a fault can be injected: every bound, and the name of the field that breaks it."""
+"""Validates a request to inject a fault. Each error names the offending field."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DURATION_MS_DEFAULT = 60_000
 DURATION_MS_MAX = 3_600_000
 DELAY_MS_MAX = 60_000
 CLOCK_ERROR_MS_MAX = 600_000
-"""How wrong the wall clock may become, by all faults together. The simulator's clocks jump as far."""
+"""The limit on the combined error of all clock faults. The simulator tests clock jumps of this size."""
 CLOCK_RATE_MIN = 0.5
 CLOCK_RATE_MAX = 2.0
 
@@ -23,7 +23,7 @@ def check(
     peers: Collection[NodeName],
     active: Iterable[fault_pb2.InjectedFault],
 ) -> None:
-    """Raises `InvalidRequest` for a fault that says nothing, or too much. `active`: those that last."""
+    """Raise `InvalidRequest` if `fault` has no effect or exceeds a limit, given the `active` faults."""
     kind = fault.WhichOneof("fault")
     if kind is None:
         raise InvalidRequest("fault.fault", "is missing: give link, disk or clock")
@@ -48,7 +48,7 @@ def _check_link(link: fault_pb2.LinkFault, me: NodeName, peers: Collection[NodeN
         raise InvalidRequest(
             "fault.link.direction", f"{link.direction} is not a direction; expected BOTH, OUT or IN"
         )
-    if not 0 <= link.loss <= 1:  # (also of what is not a number)
+    if not 0 <= link.loss <= 1:  # This also rejects NaN.
         raise InvalidRequest("fault.link.loss", f"is {link.loss}, must be from 0 to 1")
     _at_most("fault.link.delay_ms", link.delay_ms, DELAY_MS_MAX, "a minute")
     _at_most("fault.link.jitter_ms", link.jitter_ms, DELAY_MS_MAX, "a minute")
@@ -64,22 +64,23 @@ def _check_clock(fault: fault_pb2.InjectedFault, active: Iterable[fault_pb2.Inje
         )
     if not clock.offset_ms and clock.rate in (0.0, 1.0):
         raise InvalidRequest("fault.clock", "changes nothing: give offset_ms or rate")
-    error_ms = sum(clock_error_ms_max(one) for one in (fault, *active))
+    error_ms = sum(clock_error_ms_max(other) for other in (fault, *active))
     if error_ms > CLOCK_ERROR_MS_MAX:
         raise InvalidRequest(
             "fault.clock.offset_ms" if abs(clock.offset_ms) > CLOCK_ERROR_MS_MAX // 2 else "fault.clock.rate",
-            f"the clock would be wrong by up to {error_ms:.0f} ms, with the faults that last; at most {CLOCK_ERROR_MS_MAX} "
-            "(ten minutes): a smaller offset, a rate nearer to 1, or a shorter time",
+            f"together with the active faults, the clock error would reach {error_ms:.0f} ms, but must be at "
+            f"most {CLOCK_ERROR_MS_MAX} (ten minutes): use a smaller offset, a rate closer to 1, or a "
+            "shorter duration",
         )
 
 
 def clock_error_ms_max(fault: fault_pb2.InjectedFault) -> float:
-    """How wrong a fault can make the clock until it ends, milliseconds."""
+    """Return the largest clock error that a fault can cause before it ends, in milliseconds."""
     duration_ms = fault.duration_ms or DURATION_MS_DEFAULT
     drift = abs(fault.clock.rate - 1) if fault.clock.rate else 0.0
     return abs(fault.clock.offset_ms) + drift * duration_ms if fault.WhichOneof("fault") == "clock" else 0.0
 
 
-def _at_most(field: str, value: int, most: int, words: str) -> None:
-    if value > most:
-        raise InvalidRequest(field, f"is {value}, must be at most {most} ({words})")
+def _at_most(field: str, value: int, limit: int, limit_text: str) -> None:
+    if value > limit:
+        raise InvalidRequest(field, f"is {value}, must be at most {limit} ({limit_text})")

@@ -1,1 +1,1 @@
-"""Who belongs to the cluster, and which shards this node holds: what the map says, made true."""
+"""Cluster membership: bootstrapping, joining, and reconciling a node's replicas with the cluster map."""

@@ -1,8 +1,9 @@
-"""Chooses the address at which each peer is called, and corrects this node's own address in the cluster map (ADR 23).
+"""Chooses the address of each peer, and corrects this node's own address in the cluster map (ADR 23).
 
-A node's `node.advertise` is the authority for where it is. Every heartbeat carries it. A peer is called at the address that it
-advertises; while that fails, the addresses in the map and in `cluster.members` are tried in turn. An address that works is
-kept. Once a peer has called a node at its new address, that node asks the leader of shard 0 to change the map.
+A node's `node.advertise` setting is authoritative, and every heartbeat carries it. A peer is first called at
+the address that it advertises. While that fails, the addresses in the cluster map and in `cluster.members`
+are tried in rotation, and an address that works is kept. Once a peer has reached a node at a new address,
+that node asks the leader of shard 0 to update the map.
 """
 
 from __future__ import annotations
@@ -39,15 +40,15 @@ class _Route:
     kept_until: Seconds
     """Failures of heartbeats that were sent before this time do not count against `address`."""
     incarnation: int = 0
-    """The peer's last start whose advertised address has been tried."""
+    """The latest incarnation of the peer whose advertised address has been tried."""
     claim: tuple[int, Seconds] | None = None
-    """The mark of a start at another address that has not been accepted, and when it was first heard."""
+    """The boot id of an unaccepted incarnation at another address, and the time when it was first seen."""
     is_reported: bool = False
-    """Whether the log has said that the peer cannot be called."""
+    """True after a warning that the peer is unreachable has been logged."""
 
 
 class Addresses(Subsystem):
-    """The addresses of one node and of its peers."""
+    """Tracks the address at which each peer is reachable, and reports changes of this node's address."""
 
     def __init__(
         self,
@@ -131,22 +132,24 @@ class Addresses(Subsystem):
         self._transport.set_peers(awaited_members(self._controller.map) | addresses)
 
     def _is_guess(self, name: NodeName) -> bool:
-        """Return whether only the configuration file suggests the peer's address, and the peer has not answered there."""
+        """Return True if the peer's address comes only from the configuration and has not responded yet."""
         route = self._routes[name]
         link = self._reachability.links[name]
         return route.address not in (route.mapped, link.advertised) and link.answered_at <= route.kept_until
 
-    def check_start(self, peer: NodeName, mark: int, advertised: str) -> None:
-        """Refuse a new start of a peer at another address while its previous start may still run (invariant 22).
+    def check_start(self, peer: NodeName, boot_id: int, advertised: str) -> None:
+        """Reject a peer's new incarnation at another address while the old one may still run (invariant 22).
 
         Args:
-            peer: The member.
-            mark: The random mark of the new start; see `runtime.incarnations`.
-            advertised: The "host:port" of the new start.
+            peer: The member's name.
+            boot_id: The random id of the new incarnation. See `runtime.incarnations`.
+            advertised: The "host:port" of the new incarnation.
 
         Raises:
-            OldCopy: The previous start answered after the new one was heard. One directory never has two processes.
-            Unavailable: It is not known yet whether the previous start has ended. The peer's next heartbeat asks again.
+            StaleDataDir: The old incarnation responded after the new one appeared. A data directory never has
+                two processes, so the new one runs on a copy.
+            Unavailable: It is not yet known whether the old incarnation has stopped. The peer's next
+                heartbeat repeats the check.
         """
         route = self._routes[peer]
         link = self._reachability.links[peer]
@@ -154,19 +157,20 @@ class Addresses(Subsystem):
         if advertised == previous:
             return
         now = self._loop.time()
-        if route.claim is None or route.claim[0] != mark:
-            route.claim = mark, now
+        if route.claim is None or route.claim[0] != boot_id:
+            route.claim = boot_id, now
         if link.answered_at > route.claim[1]:
             raise OldCopy(
-                f"{peer} runs at {previous}, so the data directory at {advertised} is a copy. Delete the copy and never start "
-                f"it again. To move {peer}, stop it first, and then copy its data directory",
+                f"{peer} runs at {previous}, so the data directory at {advertised} is a copy. "
+                f"Delete the copy and never start it again. To move {peer}, stop it first, "
+                "and then copy its data directory",
                 node=peer,
             )
         heard_at = self._detector.last_heard(peer)
         has_left = heard_at is None or self._detector.state(peer) == message_pb2.NODE_STATE_INACTIVE
         if not link.is_failing or not (has_left or now - (heard_at or 0.0) >= self._reachability.patience):
             raise Unavailable(
-                f"{peer} is accepted at {advertised} as soon as it is certain that it has stopped at {previous}"
+                f"{peer} will be accepted at {advertised} once it is known to have stopped at {previous}"
             )
 
     def _log_reachability(self, name: NodeName, route: _Route, now: Seconds) -> None:
@@ -174,16 +178,17 @@ class Addresses(Subsystem):
         if not route.is_reported and self._reachability.cannot_call(name, now):
             route.is_reported = True
             logger.warning(
-                "a peer calls this node but cannot be called: check its firewall, port mapping and node.advertise",
+                "peer can reach this node but is unreachable from it; "
+                "check its firewall, port mapping and node.advertise",
                 peer=name,
                 address=link.advertised or route.mapped,
             )
         elif route.is_reported and not link.is_failing:
             route.is_reported = False
-            logger.info("a peer can be called again", peer=name, address=route.address)
+            logger.info("peer is reachable again", peer=name, address=route.address)
 
     def _log_mismatches(self) -> None:
-        """Log each difference between `cluster.members` and the map once, and log when it has ended."""
+        """Log each difference between `cluster.members` and the map when it appears and disappears."""
         mapped = {node_of(member.name): member.address for member in self._controller.map.members}
         mapped[self._config.node.name] = self._shard_map.address(self._me)
         configured = {**self._config.cluster.members, self._config.node.name: self._own}
@@ -195,8 +200,8 @@ class Addresses(Subsystem):
         for name, (address, in_map) in found.items():
             if self._mismatches.get(name) != (address, in_map):
                 logger.warning(
-                    "the configuration and the cluster map have different addresses for a member; the map follows the "
-                    "member's own node.advertise once a peer has called it there",
+                    "the configuration and the cluster map have different addresses for a member; "
+                    "the map adopts the member's node.advertise once a peer has reached it there",
                     member=name,
                     configured=address,
                     cluster_map=in_map,

@@ -1,8 +1,9 @@
-"""A node with an empty data directory: founds a cluster with the others, or waits until one takes it in.
+"""Bootstraps a new cluster, or joins an existing one, when a node starts with an empty data directory.
 
-**Found by all, run by most.** An empty node takes part in founding only when *every* node of its configuration answers, and is
-as empty as itself; the first by name then writes the first map down. So nodes that lost their disks can never outvote the one
-that has the data: where somebody knows a cluster already, or does not answer, there is nothing to found (invariant 22).
+A cluster needs a majority to run, but all of its nodes to bootstrap. An empty node takes part in a bootstrap
+only if every node in its configuration responds and is also empty. The node whose name sorts first then
+writes the initial cluster map. If any node already has a map or does not respond, there is no bootstrap, so
+nodes that lost their disks can never outvote the node that has the data (invariant 22).
 """
 
 from __future__ import annotations
@@ -31,34 +32,34 @@ from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)
 
-ASK_INTERVAL: Seconds = 0.05
-ASK_INTERVAL_MAX: Seconds = 0.5
-ASK_TIMEOUT: Seconds = 1.0
-SAID_AFTER: Seconds = 2.0
-"""Nodes that are started together need a moment: what is missing is said after so long."""
+POLL_INTERVAL: Seconds = 0.05
+POLL_INTERVAL_MAX: Seconds = 0.5
+POLL_TIMEOUT: Seconds = 1.0
+REPORT_AFTER: Seconds = 2.0
+"""The delay before the reason for waiting is logged, because nodes that start together need a moment."""
 
 
 def founding(config: Config) -> str:
-    """What a configuration says of a new cluster; all who found it must say the same."""
+    """Describe the cluster settings on which all nodes must agree in order to bootstrap."""
     cluster = config.cluster
     members = ", ".join(f"{name}={address}" for name, address in sorted(cluster.members.items()))
-    return f"members {members}; {cluster.shards} shards; {cluster.replication_factor} copies"
+    return f"members {members}; {cluster.shards} shards; replication factor {cluster.replication_factor}"
 
 
-def found_alone(config: Config, uid: str, history: int) -> ClusterMap:
-    """The first map of a cluster of one."""
-    founder = InitialMember(config.node.advertise, uid, config.node.zone)
+def found_alone(config: Config, uid: str, generation_id: int) -> ClusterMap:
+    """Return the initial map of a cluster whose only member is this node."""
+    member = InitialMember(config.node.advertise, uid, config.node.zone)
     return found(
-        {config.node.name: founder},
+        {config.node.name: member},
         config.cluster.shards,
         config.cluster.replication_factor,
-        history,
+        generation_id,
         cluster_version.MAX_SUPPORTED,
     )
 
 
 class NoCluster(Exception):
-    """The data directory `uid` is empty, and no cluster has taken it in yet: see `Bootstrapper`."""
+    """The data directory `uid` has not joined a cluster yet. The caller must run a `Bootstrapper`."""
 
     def __init__(self, uid: str) -> None:
         super().__init__(f"data directory {uid} belongs to no cluster")
@@ -66,7 +67,16 @@ class NoCluster(Exception):
 
 
 class Bootstrapper:
-    """Until it belongs to a cluster."""
+    """Polls the configured nodes until this empty node has bootstrapped or joined a cluster.
+
+    Args:
+        config: The node's configuration.
+        uid: The id of the node's data directory.
+        transport: The transport to the configured nodes.
+        loop: The event loop.
+        new_generation: Returns a random 64-bit id for a new cluster.
+        on_waiting: Receives the reason why the node is waiting, whenever that reason changes.
+    """
 
     def __init__(
         self,
@@ -74,157 +84,162 @@ class Bootstrapper:
         uid: str,
         transport: Transport,
         loop: asyncio.AbstractEventLoop,
-        new_history: Callable[[], int],
-        say: Callable[[str], None] = lambda text: None,
+        new_generation: Callable[[], int],
+        on_waiting: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`new_history` makes 64 random bits. `say` is told what this node waits for, when that changes."""
         self._config = config
         self._uid = uid
         self._transport = transport
         self._loop = loop
-        self._new_history = new_history
-        self._say = say
+        self._new_generation = new_generation
+        self._on_waiting = on_waiting
         self._name: NodeName = config.node.name
         self._others = [name for name in config.cluster.members if name != self._name]
-        self._founding = founding(config)
+        self._settings = founding(config)
         self.waits_for = ""
-        """Why it is no member yet, and what to do about it; empty: nobody has answered yet."""
-        self._told = ""
+        """The reason why the node is not a member yet, with advice. Empty until the first poll completes."""
+        self._reported = ""
 
     async def run(self) -> ClusterMap:
-        """Until there is a map that has this data directory. Raises `WrongCluster` if this node does not fit into the
-        cluster."""
+        """Wait for a cluster map that lists this data directory, and return it.
+
+        Raises:
+            WrongCluster: The cluster's version or number of shards is incompatible with this node.
+        """
         began = self._loop.time()
-        interval = ASK_INTERVAL
+        interval = POLL_INTERVAL
         while True:
-            answers = await asyncio.gather(*(self._ask(name) for name in self._others))
-            known = self._judge(dict(zip(self._others, answers, strict=True)))
-            if known is not None:
-                return known
-            if self._loop.time() >= began + SAID_AFTER:
-                self._tell()
-                interval = ASK_INTERVAL_MAX
+            responses = await asyncio.gather(*(self._introduce(name) for name in self._others))
+            cluster_map = self._evaluate(dict(zip(self._others, responses, strict=True)))
+            if cluster_map is not None:
+                return cluster_map
+            if self._loop.time() >= began + REPORT_AFTER:
+                self._report_waiting()
+                interval = POLL_INTERVAL_MAX
             await asyncio.sleep(interval)
 
-    def _tell(self) -> None:
-        if self.waits_for != self._told:
-            self._told = self.waits_for
-            self._say(self.waits_for)
-            logger.warning("waits to become a member", why=self.waits_for)
+    def _report_waiting(self) -> None:
+        if self.waits_for != self._reported:
+            self._reported = self.waits_for
+            self._on_waiting(self.waits_for)
+            logger.warning("waiting to join the cluster", reason=self.waits_for)
 
-    def _seal(self, message: Any, to: NodeName) -> Any:
+    def _add_header(self, message: Any, to: NodeName) -> Any:
         config = self._config
-        envelope = message.message
-        envelope.from_node = self._name
-        envelope.to_node = to
-        envelope.type = message_pb2.MESSAGE_TYPE_CONTROL
-        envelope.cluster_id = config.cluster.id
-        envelope.from_uid = self._uid
+        header = message.message
+        header.from_node = self._name
+        header.to_node = to
+        header.type = message_pb2.MESSAGE_TYPE_CONTROL
+        header.cluster_id = config.cluster.id
+        header.from_uid = self._uid
         return message
 
-    async def _ask(self, name: NodeName) -> members_pb2.IntroduceResponse | str:
-        """Its answer, or why there is none."""
+    async def _introduce(self, name: NodeName) -> members_pb2.IntroduceResponse | str:
+        """Introduce this node to a peer. Return the response, or a description of the failure."""
         node = self._config.node
         request = members_pb2.IntroduceRequest(
-            address=node.advertise, zone=node.zone, founding=self._founding
+            address=node.advertise, zone=node.zone, founding=self._settings
         )
         try:
-            answer: members_pb2.IntroduceResponse = await self._transport.call(
-                name, self._seal(request, name), ASK_TIMEOUT
+            response: members_pb2.IntroduceResponse = await self._transport.call(
+                name, self._add_header(request, name), POLL_TIMEOUT
             )
         except PeerUnreachable as error:
             return (
-                "nobody listens there"
+                "connection refused"
                 if error.refused and not re.search("TLS|SSL|certificate|reset", str(error))
                 else str(error)
             )
         except KvnodeError as error:
             return error.message
-        if answer.message.cluster_id != self._config.cluster.id:
-            return f"it belongs to cluster {answer.message.cluster_id[:64]}"
-        return answer
+        if response.message.cluster_id != self._config.cluster.id:
+            return f"it belongs to cluster {response.message.cluster_id[:64]}"
+        return response
 
-    def _judge(self, answers: dict[NodeName, members_pb2.IntroduceResponse | str]) -> ClusterMap | None:
-        """What the others' answers make of this node; None: it waits."""
-        silent = {name: answer for name, answer in answers.items() if isinstance(answer, str)}
-        there = {name: answer for name, answer in answers.items() if not isinstance(answer, str)}
-        maps = [answer.map for answer in there.values() if answer.HasField("map")]
+    def _evaluate(self, responses: dict[NodeName, members_pb2.IntroduceResponse | str]) -> ClusterMap | None:
+        """Return this node's cluster map. If it must keep waiting, record the reason and return None."""
+        failures = {name: response for name, response in responses.items() if isinstance(response, str)}
+        replies = {name: response for name, response in responses.items() if not isinstance(response, str)}
+        maps = [response.map for response in replies.values() if response.HasField("map")]
         if maps:
-            return self._known(max(maps, key=lambda one: one.epoch))
-        others = [name for name, answer in there.items() if answer.founding != self._founding]
-        if others:
-            theirs = there[others[0]].founding
+            return self._check_existing(max(maps, key=lambda candidate: candidate.epoch))
+        mismatched = [name for name, response in replies.items() if response.founding != self._settings]
+        if mismatched:
+            theirs = replies[mismatched[0]].founding
             self.waits_for = (
-                f"{others[0]} would found another cluster: it has {theirs}; here it is {self._founding}. Make [cluster] the "
-                "same on all nodes"
+                f"{mismatched[0]} has different cluster settings ({theirs}) than this node "
+                f"({self._settings}). Make [cluster] the same on all nodes"
             )
-        elif silent:
-            name, why = next(iter(silent.items()))
+        elif failures:
+            name, reason = next(iter(failures.items()))
             self.waits_for = (
-                f"a new cluster is founded when all of its nodes are there: {', '.join(silent)} "
-                f"{'do' if len(silent) > 1 else 'does'} not answer ({name}: {why}). Start {', '.join(silent)}; or, if this "
-                "cluster is not new, the nodes that have its data"
+                f"bootstrapping a new cluster requires all of its nodes, but {', '.join(failures)} "
+                f"{'do' if len(failures) > 1 else 'does'} not respond ({name}: {reason}). "
+                f"Start {', '.join(failures)}. If the cluster is not new, start the nodes that have its data"
             )
         elif self._name == min(self._config.cluster.members):
-            return self._found(there)
+            return self._bootstrap(replies)
         else:
-            self.waits_for = f"{min(self._config.cluster.members)} founds the cluster"
+            self.waits_for = f"{min(self._config.cluster.members)} will bootstrap the cluster"
         return None
 
-    def _known(self, latest: ClusterMap) -> ClusterMap | None:
-        """Somebody knows the cluster."""
+    def _check_existing(self, latest: ClusterMap) -> ClusterMap | None:
+        """Return the map of an existing cluster if it lists this data directory, or else None."""
         if member_with(latest, self._uid) is None:
-            before = member_of(latest, self._name)
-            if before is not None and before.uid:
-                what = f"{self._name} has been a member with another data directory, and this one is empty"
-                self.waits_for = f"{what}. If the other one is lost: kvctl node replace {self._name}"
-            elif before is not None:
+            member = member_of(latest, self._name)
+            if member is not None and member.uid:
                 self.waits_for = (
-                    f"{self._name} is expected, and will be taken in as soon as shard 0 has a leader"
+                    f"{self._name} is a member with a different data directory, and this one is empty. "
+                    f"If the old directory is lost, run: kvctl node replace {self._name}"
                 )
+            elif member is not None:
+                self.waits_for = f"{self._name} has been added, and will join as soon as shard 0 has a leader"
             else:
-                what = f"{self._name} is no member of {self._config.cluster.id} yet"
                 self.waits_for = (
-                    f"{what}. To take it in: kvctl node add {self._name}={self._config.node.advertise}"
+                    f"{self._name} is not a member of {self._config.cluster.id} yet. "
+                    f"To add it, run: kvctl node add {self._name}={self._config.node.advertise}"
                 )
             return None
         if not cluster_version.is_supported(latest.level):
             raise WrongCluster(
-                f"the cluster is of level {latest.level}, this release understands {cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
+                f"the cluster version is {latest.level}, but this release supports versions "
+                f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
                 "install the release that the other nodes run"
             )
         if len(latest.shards) != self._config.cluster.shards:
             raise WrongCluster(
-                f"the cluster has {len(latest.shards)} shards, the configuration of {self._name} says "
-                f"{self._config.cluster.shards}: "
-                f"set cluster.shards = {len(latest.shards)}"
+                f"the cluster has {len(latest.shards)} shards, but {self._name} is configured for "
+                f"{self._config.cluster.shards}: set cluster.shards = {len(latest.shards)}"
             )
         return latest
 
-    def _found(self, others: dict[NodeName, members_pb2.IntroduceResponse]) -> ClusterMap:
+    def _bootstrap(self, others: dict[NodeName, members_pb2.IntroduceResponse]) -> ClusterMap:
         config = self._config
-        founders = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
-        for name, answer in others.items():
-            founders[name] = InitialMember(config.cluster.members[name], answer.message.from_uid, answer.zone)
-        logger.info("founds the cluster", cluster=config.cluster.id, members=sorted(founders))
+        members = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
+        for name, response in others.items():
+            members[name] = InitialMember(
+                config.cluster.members[name], response.message.from_uid, response.zone
+            )
+        logger.info("bootstrapping the cluster", cluster=config.cluster.id, members=sorted(members))
         return found(
-            founders,
+            members,
             config.cluster.shards,
             config.cluster.replication_factor,
-            self._new_history(),
+            self._new_generation(),
             cluster_version.MAX_SUPPORTED,
         )
 
     async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
-        """Another node asks: this one is empty. Raises `WrongCluster` for a node of another cluster."""
-        envelope = request.message
-        if envelope.cluster_id != self._config.cluster.id:
+        """Respond to a peer's introduction without a map. Raises `WrongCluster` if the cluster ids differ."""
+        header = request.message
+        if header.cluster_id != self._config.cluster.id:
             raise WrongCluster(
-                f"{self._name} is for cluster {self._config.cluster.id}, not for {envelope.cluster_id[:64] or 'none'}"
+                f"{self._name} is configured for cluster {self._config.cluster.id}, "
+                f"but the request is for cluster {header.cluster_id[:64] or '(none)'}"
             )
-        response = members_pb2.IntroduceResponse(founding=self._founding, zone=self._config.node.zone)
-        sealed: members_pb2.IntroduceResponse = self._seal(response, envelope.from_node)
-        return sealed
+        response = members_pb2.IntroduceResponse(founding=self._settings, zone=self._config.node.zone)
+        self._add_header(response, header.from_node)
+        return response
 
 
 def unconfigured_peers(config: Config, members: Iterable[NodeName]) -> list[str]:

@@ -1,7 +1,8 @@
-"""Rules for a new generation of a cluster, which `kvnode restore` and `kvnode force-new-cluster` begin after data was lost.
+"""Rules for the new cluster generation that `kvnode restore` and `kvnode force-new-cluster` start.
 
-The lost generation went on after the last moment of which the new one knows. It gave out revisions, and it may have taken
-rights away. The new generation must not repeat those revisions or grant those rights again (invariants 25 and 27).
+The lost generation kept running after the point that the new one recovers. During that time it assigned
+revisions and may have revoked permissions. The new generation must not reuse those revisions or grant those
+permissions again (invariants 25 and 27).
 """
 
 from __future__ import annotations
@@ -11,23 +12,23 @@ from kvnode.types import Index
 
 CLOCK_TOLERANCE_MS = 60_000
 UNKNOWN_ENTRIES = 1 << 40
-"""More log entries than a shard takes in years. It stands in for the elapsed time where the clocks contradict each other."""
+"""More log entries than a shard commits in years. Used when the elapsed time cannot be determined."""
 
 
 def is_clock_behind(known_at_ms: int, now_ms: int) -> bool:
-    """Return True if this host's time is earlier than the date of the data, so that one of the two must be wrong."""
+    """Return True if this host's clock is earlier than the data's timestamp, so that one must be wrong."""
     return now_ms < known_at_ms - CLOCK_TOLERANCE_MS
 
 
 def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
-    """Return a log index above all that the lost generation can have given out.
+    """Return a log index above all indexes that the lost generation can have assigned.
 
-    No shard takes a million entries a second, so the time in microseconds is such an index. It is also above those of an
-    earlier restore of the same data.
+    No shard commits a million entries a second, so the time in microseconds is such an index. It also exceeds
+    the indexes of an earlier restore of the same data.
 
     Args:
         last_known: The highest index in the surviving data.
-        known_at_ms: The date of that data, in Unix milliseconds.
+        known_at_ms: The timestamp of that data, in Unix milliseconds.
         now_ms: This host's time, in Unix milliseconds.
     """
     lost_max = (
@@ -37,7 +38,7 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
 
 
 def inherited_rules(rules: AccessRules, trust_users: bool) -> AccessRules:
-    """Return the access rules for the new generation: without tokens, and with all users suspended unless `trust_users`."""
+    """Return the new generation's access rules: no tokens, and all users suspended unless `trust_users`."""
     inherited = AccessRules()
     inherited.CopyFrom(rules)
     inherited.ClearField("tokens")

@@ -1,4 +1,4 @@
-"""Which member a node is, by its data directory: the map that it knows, its name there, and which of its lives this is."""
+"""Loads a node's identity and cluster map from its data directory, and starts a new incarnation."""
 
 from __future__ import annotations
 
@@ -19,43 +19,48 @@ from kvnode.storage.wal import Wal
 def load_cluster_map(
     config: Config,
     recovered: Recovered,
-    given: ClusterMap | None,
-    log: Wal,
+    initial_map: ClusterMap | None,
+    wal: Wal,
     disk: Disk,
     new_uid: Callable[[], str],
 ) -> ClusterMap:
-    """The latest map that the data directory has, or `given`, which is written down then. A new directory gets its id.
+    """Return the newest stored cluster map. If there is none, persist and return `initial_map`.
 
-    Raises `NoCluster` where there is none; `WrongCluster`, `UnusableDirectory` for the directory of another node.
+    A new data directory is assigned its id here.
+
+    Raises:
+        NoCluster: There is neither a stored map nor an `initial_map`.
+        WrongCluster: The directory does not match the configuration.
+        UnusableDirectory: The directory belongs to another node, or contains an unfinished restore.
     """
-    known = recovered.identity
-    if known is None:
-        known = recovered.identity = Identity(config.cluster.id, "", new_uid(), 0, config.cluster.shards)
-        log.write([NodeRecord(IDENTITY_RECORD, known.encode())])
-    known.expect(config.cluster.id, config.node.name, config.cluster.shards, str(config.node.data_dir))
+    stored = recovered.identity
+    if stored is None:
+        stored = recovered.identity = Identity(config.cluster.id, "", new_uid(), 0, config.cluster.shards)
+        wal.write([NodeRecord(IDENTITY_RECORD, stored.encode())])
+    stored.expect(config.cluster.id, config.node.name, config.cluster.shards, str(config.node.data_dir))
     if recovered.cluster_map is not None:
         return recovered.cluster_map
-    if known.node:
+    if stored.node:
         raise UnusableDirectory(
-            f"{config.node.data_dir} has a restore that did not finish, or is of a build before 0.1: empty it, and begin again"
+            f"{config.node.data_dir} contains a restore that did not finish: empty it and restore again"
         )
-    if given is None:
-        log.close()
-        raise NoCluster(known.uid)
-    data_format.raise_to(disk, given.level)
-    log.write([NodeRecord(MAP_RECORD, given.SerializeToString())])
-    return given
+    if initial_map is None:
+        wal.close()
+        raise NoCluster(stored.uid)
+    data_format.raise_to(disk, initial_map.level)
+    wal.write([NodeRecord(MAP_RECORD, initial_map.SerializeToString())])
+    return initial_map
 
 
 def next_incarnation(
-    config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Wal, mark: int
+    config: Config, recovered: Recovered, cluster_map: ClusterMap, wal: Wal, boot_id: int
 ) -> Identity:
-    """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `runtime.incarnations`."""
-    known = recovered.identity
-    assert known is not None
-    if not known.node:
-        member = member_with(cluster_map, known.uid)
-        known = known._replace(node=member.name if member is not None else config.node.name)
-    identity = known._replace(incarnation=known.incarnation + 1, marks=(*known.marks, mark)[-KEPT:])
-    log.write_at_start([NodeRecord(IDENTITY_RECORD, identity.encode())])
+    """Persist and return the identity of the node's next incarnation. `boot_id` is 63 random bits."""
+    stored = recovered.identity
+    assert stored is not None
+    if not stored.node:
+        member = member_with(cluster_map, stored.uid)
+        stored = stored._replace(node=member.name if member is not None else config.node.name)
+    identity = stored._replace(incarnation=stored.incarnation + 1, marks=(*stored.marks, boot_id)[-KEPT:])
+    wal.write_at_start([NodeRecord(IDENTITY_RECORD, identity.encode())])
     return identity

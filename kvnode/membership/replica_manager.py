@@ -1,14 +1,13 @@
-"""The shards that this node holds: made at the start, or when the cluster's map says so, and given up when it says so.
+"""Opens, adds and removes this node's replicas so that they match the cluster map.
 
-Owns the replicas, their tables, and what is left of those that were given up. Never decides who holds a shard, nor who votes in
-it.
+Some state must outlive a removed replica (docs/protocols/members.md):
 
-What outlives a replica (docs/protocols/members.md):
-- Term and vote stay for ever: the shard may come back within the same term.
-- So does the place where its log ended. A replica that comes back empty votes as if it had that log still; else a candidate
-  that was cut off since before the shard moved could win with its vote, and lose what the others have committed (invariant 5).
-- Eventual writes that were acknowledged here are held by somebody who stays before anything is deleted (invariant 11).
-- Their numbers are not given again in this life (invariant 9).
+- The term and vote are kept forever, because the shard may return within the same term.
+- The last log position is also kept, and a replica that returns empty votes as if it still had that log.
+  Otherwise a candidate that has been partitioned since before the move could win with this vote and lose
+  committed entries (invariant 5).
+- Pending eventual writes are handed off to a remaining replica before anything is deleted (invariant 11).
+- Their sequence numbers are not reused within the same incarnation (invariant 9).
 """
 
 from __future__ import annotations
@@ -47,10 +46,10 @@ from kvnode.types import HardState, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-NOTHING = b"\xff"
-"""No row begins with it: `Store.replace` keeps none."""
-HAND_ON_PAUSE: Seconds = 0.1
-HAND_ON_TIMEOUT: Seconds = 2.0
+KEEP_NO_ROWS = b"\xff"
+"""A prefix that matches no row, so that `Store.replace` deletes all rows of a shard."""
+HANDOFF_RETRY_INTERVAL: Seconds = 0.1
+HANDOFF_TIMEOUT: Seconds = 2.0
 
 
 class ReplicaSet:
@@ -76,36 +75,34 @@ class ReplicaSet:
         self._map = shard_map
         self.replicas: dict[Shard, Replica] = {}
         self.stored: dict[Shard, Replica] = {}
-        """Those whose rows are on this disk, and are flushed: also one that was given up, and still has something to do."""
+        """The replicas whose rows are on disk and get flushed, including those that are being removed."""
         self.tables: dict[Shard, Table] = {}
         self.serving: dict[Shard, Replica] = {}
-        """Those that clients' requests may use: a new one gets its data first."""
+        """The replicas that may serve client requests. A new replica must receive its data first."""
         self.proposal_bytes = ProposalBytes()
         self.floors: dict[Shard, tuple[Term, Index]] = dict(recovered.floors)
         """The end of the log of each replica that was removed from this node."""
-        self.hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
+        self.hard_states = {shard: recovery.hard_state for shard, recovery in recovered.shards.items()}
         """The term and vote with which a shard that returns to this node resumes."""
-
-    # ---- the start --------------------------------------------------------------------------------------------------
 
     def open_recovered(self, cluster_map: ClusterMap, recovered: Recovered, wal: Wal) -> None:
         """Open the replicas that the map assigns to this node, and those whose removal was interrupted."""
         marks = []
         for shard, placement in enumerate(cluster_map.shards):
-            found = recovered.shard(shard)
-            if self._me.node in replicas_of(placement) or self._has_remains(shard, found):
-                self.open(shard, placement.now.voters, found)
-                if mark := found.missing_mark(shard, self.replicas[shard].raft.log):
+            recovery = recovered.shard(shard)
+            if self._me.node in replicas_of(placement) or self._has_leftover_data(shard, recovery):
+                self.open(shard, placement.now.voters, recovery)
+                if mark := recovery.missing_mark(shard, self.replicas[shard].raft.log):
                     marks.append(mark)
         wal.write_at_start(marks)
         for replica in self.replicas.values():
             self.serve_if_due(replica)
 
-    def open(self, shard: Shard, voters: Sequence[NodeName], found: ShardRecovery) -> None:
-        """A replica as the disk has it. Raises `Corrupt`."""
+    def open(self, shard: Shard, voters: Sequence[NodeName], recovery: ShardRecovery) -> None:
+        """Open a replica from its recovered state. Raises `Corrupt`."""
         now = self._loop.time()
         position = StateMachine.position(self._store.get(shard, META))
-        log = found.log(shard, position.index, position.term, self._config.replication.entries_retained)
+        log = recovery.log(shard, position.index, position.term, self._config.replication.entries_retained)
         table = self.tables[shard] = Table(shard, self._store)
         election = self._config.election
         eventual = self._config.eventual
@@ -122,7 +119,7 @@ class ReplicaSet:
             voters=voters,
             table=table,
             log=log,
-            hard_state=found.hard_state,
+            hard_state=recovery.hard_state,
             settings=settings,
             handoff_after=eventual.handoff_after_ms / 1000,
             gather_for=eventual.replicate_interval_ms / 1000,
@@ -133,20 +130,20 @@ class ReplicaSet:
         )
         replica.on_configured = self.serve_if_due
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
-        replica.restore_held(found.eventual, now)
+        replica.restore_held(recovery.eventual, now)
 
-    def _has_remains(self, shard: Shard, found: ShardRecovery) -> bool:
-        """Whether the disk still has something of a shard: this node was giving it up when it stopped, and must go on."""
+    def _has_leftover_data(self, shard: Shard, recovery: ShardRecovery) -> bool:
+        """Return True if the disk still has data of the shard, as it does after an interrupted removal."""
         return (
-            bool(found.eventual or any(entry.index for entry in found.entries))
+            bool(recovery.eventual or any(entry.index for entry in recovery.entries))
             or self._store.get(shard, META) is not None
         )
 
-    # ---- while it runs ----------------------------------------------------------------------------------------------
-
     def serve_if_due(self, replica: Replica) -> None:
-        """Clients may use a replica once it votes: by then it has its data. One that only follows may be used once the
-        cluster's map says that it holds the shard."""
+        """Let a replica serve clients once it has its data.
+
+        That is the case when it becomes a voter or, for a non-voter, when the cluster map lists it.
+        """
         me = self._me.node
         shard = replica.shard
         if shard not in self.serving and (me in replica.raft.voters or me in self._map.replicas[shard]):
@@ -155,7 +152,7 @@ class ReplicaSet:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is held here any more, nor to be handed on."""
+        """True if no replica is left, including replicas that are still handing off writes."""
         return not self.stored
 
 
@@ -186,7 +183,7 @@ class ReplicaManager(Subsystem):
         self._store = store
         self._store_worker = store_worker
         self._transport = transport
-        self._numbered: dict[Shard, int] = {}
+        self._last_sequences: dict[Shard, int] = {}
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
 
     def start(self) -> None:
@@ -223,76 +220,80 @@ class ReplicaManager(Subsystem):
         """Add an empty replica for the leader to fill. Return False if the former one still exists."""
         if shard in self._set.stored:
             return False
-        promised = self._set.hard_states.get(shard, HardState())
-        self._set.open(shard, voters, ShardRecovery(hard_state=promised._replace(commit=0)))
-        self._replicas[shard].holder.numbered = self._numbered.get(shard, 0)
-        logger.info("holds a shard from now on", shard=shard)
+        hard_state = self._set.hard_states.get(shard, HardState())
+        self._set.open(shard, voters, ShardRecovery(hard_state=hard_state._replace(commit=0)))
+        self._replicas[shard].holder.numbered = self._last_sequences.get(shard, 0)
+        logger.info("replica added", shard=shard)
         self._driver.wake(shard)
         return True
 
     def give_up(self, shard: Shard) -> None:
-        """The shard has moved away: nothing is served here any more, and its rows go."""
+        """Stop serving a shard that has moved away, and delete its replica in the background."""
         replica = self._replicas[shard]
-        why = NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
+        error = NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
         self._set.serving.pop(shard, None)
-        replica.end_waits(why, is_last_word=True)
-        replica.waits.close(why)
+        replica.end_waits(error, is_last_word=True)
+        replica.waits.close(error)
         self._driver.forget(shard)
         del self._replicas[shard]
-        self._numbered[shard] = replica.holder.numbered
-        self._tasks.start(self._delete(replica), f"give up shard {shard}")
+        self._last_sequences[shard] = replica.holder.numbered
+        self._tasks.start(self._delete(replica), f"remove shard {shard}")
 
     async def _delete(self, replica: Replica) -> None:
-        await self._hand_on(replica)
+        await self._hand_off_pending(replica)
         shard = replica.shard
         raft = replica.raft
-        async with self._flusher.lock:  # (A snapshot that is being installed leaves its mark first.)
+        # The lock makes a snapshot that is being installed write its WAL record first.
+        async with self._flusher.lock:
             self._set.hard_states[shard] = HardState(raft.term, raft.vote)
             self._set.floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
             self._driver.write_hard_state(shard, raft.term, raft.vote)
             self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._set.floors)))
-            log_is_void = self._driver.write_snapshot_mark(shard, 0, 0)
-        # Before the rows go: what is left of the log must not be taken for the shard's past. On a full disk the mark waits for
-        # room, which a flush makes: so not under the lock.
-        await log_is_void
+            log_discarded = self._driver.write_snapshot_mark(shard, 0, 0)
+        # The WAL record must be durable before the rows are deleted, or recovery would mistake the rest of
+        # the log for the shard's history. On a full disk the record waits for a flush to free space, so wait
+        # outside the lock.
+        await log_discarded
         while not await self._delete_rows(shard):
             self._driver.on_space_wanted()
             await asyncio.sleep(FULL_RETRY_INTERVAL)
-        logger.info("has given a shard away", shard=shard)
+        logger.info("replica removed", shard=shard)
 
     async def _delete_rows(self, shard: Shard) -> bool:
         """Delete the shard's rows. Return False if the store has no space for that transaction."""
         async with self._flusher.lock:
             are_rows_left = False
             try:
-                await self._store_worker.submit(self._store.replace, shard, NOTHING, ())
+                await self._store_worker.submit(self._store.replace, shard, KEEP_NO_ROWS, ())
             except OutOfSpace:
                 are_rows_left = True
-            finally:  # They go also if the node stops meanwhile: its last flush must not write a position without rows.
+            finally:
+                # This also runs if the node stops meanwhile: the rows are deleted anyway, and the final flush
+                # must not write an applied index without them.
                 if not are_rows_left:
                     del self._set.tables[shard], self._set.stored[shard]
         return not are_rows_left
 
-    async def _hand_on(self, replica: Replica) -> None:
-        """Until one of those who hold the shard has every eventual write without a place in the log that is held here."""
-        holder = replica.holder
-        while holder.size:
-            # (It may move on meanwhile.)
-            holders = [name for name in self._map.replicas[replica.shard] if name != self._me]
-            if any(holder.is_covered_by(peer) for peer in holders):
+    async def _hand_off_pending(self, replica: Replica) -> None:
+        """Send the pending eventual writes to the remaining replicas until one of them has them all."""
+        pending = replica.holder
+        while pending.size:
+            # Look the replicas up each time, because the shard may move again.
+            peers = [name for name in self._map.replicas[replica.shard] if name != self._me]
+            if any(pending.is_covered_by(peer) for peer in peers):
                 return
-            for peer in holders:
-                # (As if they had waited for long: nobody else may come by for them.)
-                late = self._loop.time() + 2 * holder.handoff_after
-                room = limits.EVENTUAL_BATCH_WRITES_MAX
-                size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
+            for peer in peers:
+                # Treat all writes as overdue for handoff, because no other node may be left to send them.
+                overdue_at = self._loop.time() + 2 * pending.handoff_after
+                writes_max = limits.EVENTUAL_BATCH_WRITES_MAX
+                size_bytes_max = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
                 request = replication_pb2.ReplicateEventualRequest(
-                    batches=holder.batches_for(peer, "", room, size, late)
+                    batches=pending.batches_for(peer, "", writes_max, size_bytes_max, overdue_at)
                 )
                 try:
-                    response = await self._transport.call(peer, request, HAND_ON_TIMEOUT)
+                    response = await self._transport.call(peer, request, HANDOFF_TIMEOUT)
                 except (PeerUnreachable, KvnodeError):
                     continue
                 for held in response.held:
-                    holder.on_peer_holds(peer, Origin(held.node, held.incarnation), held.held)
-            await asyncio.sleep(HAND_ON_PAUSE)
+                    pending.on_peer_holds(peer, Origin(held.node, held.incarnation), held.held)
+            await asyncio.sleep(HANDOFF_RETRY_INTERVAL)

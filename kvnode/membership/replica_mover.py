@@ -1,5 +1,4 @@
-"""Makes the shards that this node leads have the replicas that the cluster's map wants, a step at a time, and reports when they
-do."""
+"""Moves the shards that this node leads to the replicas in the cluster map, one Raft change at a time."""
 
 from __future__ import annotations
 
@@ -40,46 +39,52 @@ class ReplicaMover(Subsystem):
         cluster_map = self._controller.map
         for shard, replica in self._replica_set.replicas.items():
             if replica.is_leader and leader.may_configure(replica.raft):
-                place = cluster_map.shards[shard]
-                known = replica.raft.configuration
+                placement = cluster_map.shards[shard]
+                current = replica.raft.configuration
                 if (
                     is_in_vain(cluster_map, shard)
-                    and known.voters == tuple(place.now.voters)
-                    and not known.outgoing
+                    and current.voters == tuple(placement.now.voters)
+                    and not current.outgoing
                 ):
-                    # (Once it has new voters it is finished first: they may be needed to know what was committed.)
+                    # A move that has already added voters is completed instead of abandoned, because the new
+                    # voters may be needed to determine what was committed.
                     self._controller.report_moved(
-                        members_pb2.Moved(shard=shard, replicas=place.next, abandoned=True)
+                        members_pb2.Moved(shard=shard, replicas=placement.next, abandoned=True)
                     )
                 else:
-                    self._move(replica, place)
+                    self._move(replica, placement)
         if self._replica_set.is_empty:
             self._controller.report_departed()
 
-    def _move(self, replica: Replica, place: members_pb2.MapShard) -> None:
+    def _move(self, replica: Replica, placement: members_pb2.MapShard) -> None:
         raft = replica.raft
         now = self._driver.loop.time()
-        goal = wanted(place)
-        known = raft.configuration
+        goal = wanted(placement)
+        current = raft.configuration
 
-        def is_close(name: NodeName) -> bool:
+        def is_caught_up(name: NodeName) -> bool:
             return leader.is_close(raft, name) and self._detector.healthy(name)
 
-        if known.outgoing and raft.me not in known.voters:
-            self._hand_over(replica)
+        if current.outgoing and raft.me not in current.voters:
+            self._transfer_leadership(replica)
             return
-        serving = [*place.now.voters, *place.now.followers]
-        following = next_configuration(known, goal.voters, goal.followers, serving, is_close)
-        if following is not None:
-            logger.info("replicas change", shard=replica.shard, voters=following.voters, outgoing=following.outgoing,
-                        learners=following.learners)  # fmt: skip
-            replica.configure(following, now)
+        serving = [*placement.now.voters, *placement.now.followers]
+        next_step = next_configuration(current, goal.voters, goal.followers, serving, is_caught_up)
+        if next_step is not None:
+            logger.info(
+                "changing replicas",
+                shard=replica.shard,
+                voters=next_step.voters,
+                outgoing=next_step.outgoing,
+                learners=next_step.learners,
+            )
+            replica.configure(next_step, now)
             self._driver.wake(replica.shard)
-        elif place.HasField("next") and is_reached(known, goal.voters, goal.followers, is_close):
-            self._controller.report_moved(members_pb2.Moved(shard=replica.shard, replicas=place.next))
+        elif placement.HasField("next") and is_reached(current, goal.voters, goal.followers, is_caught_up):
+            self._controller.report_moved(members_pb2.Moved(shard=replica.shard, replicas=placement.next))
 
-    def _hand_over(self, replica: Replica) -> None:
-        """This node leaves the shard: who stays must lead it before the change can end."""
+    def _transfer_leadership(self, replica: Replica) -> None:
+        """Transfer leadership to a remaining voter, which must complete a change that removes this node."""
         raft = replica.raft
         successors = [name for name in raft.configuration.voters if self._detector.healthy(name)]
         successor = leader.most_advanced_follower(raft, successors)

@@ -1,9 +1,11 @@
-"""Detects that a backup was restored on several nodes, which makes several clusters with one id (invariant 25).
+"""Detects a backup that was restored on several nodes, creating clusters with the same id (invariant 25).
 
-A restored node invites the other nodes of its configuration, which should start with empty data directories. Until they have
-joined, it asks them whether they belong to another cluster of the same id. If one does, clients that know both addresses would
-see two stores. A cluster in which a majority of the members answers keeps serving, as at most one can have that. Any
-other refuses all requests for keys, backups and access changes, and admits no member.
+A restored node invites the other nodes in its configuration, which should start with empty data directories.
+Until they have joined, it probes them for a different cluster with the same id. Clients that know both
+addresses would otherwise see two different stores.
+
+A cluster keeps serving if a majority of the members belong to it, since at most one cluster can have that
+majority. Any other cluster rejects key requests, backups and access changes, and admits no members.
 """
 
 from __future__ import annotations
@@ -32,22 +34,22 @@ PROBE_TIMEOUT: Seconds = 1.0
 def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
     """Return the addresses of the members that a restore has invited and that have not joined yet."""
     return {
-        one.name: one.address
-        for one in cluster_map.members
-        if not one.uid and one.name in cluster_map.restored_members
+        member.name: member.address
+        for member in cluster_map.members
+        if not member.uid and member.name in cluster_map.restored_members
     }
 
 
 class SplitRestoreDetector(Subsystem):
-    """Probes the awaited members of a restored cluster.
+    """Probes the invited members of a restored cluster, and blocks requests if the restore is split.
 
     Args:
         me: This node's name.
         cluster_map: Returns the newest cluster map.
-        transport: Can call the awaited members.
+        transport: A transport that can reach the invited members.
         loop: The event loop.
-        on_refusal: Receives the reason why requests must be refused, or an empty string when they may be served.
-        on_fatal: Receives an unexpected exception.
+        on_refusal: Receives the reason for rejecting requests, or "" when they may be served.
+        on_fatal: Receives any unexpected exception.
     """
 
     def __init__(
@@ -70,7 +72,7 @@ class SplitRestoreDetector(Subsystem):
         self._has_probed = False
         self._has_majority = False
         self.conflicting: dict[NodeName, int] = {}
-        """The members that belong to another cluster with this id, and the history of that cluster."""
+        """The members that belong to another cluster with this id, each with that cluster's generation."""
         self._publish()
 
     def tick(self) -> None:
@@ -92,23 +94,26 @@ class SplitRestoreDetector(Subsystem):
         await self._tasks.stop()
 
     async def _probe_all(self) -> None:
-        # Members that have been admitted are asked too: an empty node is admitted by every restored cluster that it reaches.
+        # Also probe members that have joined, because every restored cluster admits an empty node that
+        # reaches it.
         names = [member.name for member in self._map.members if member.name != self._me]
-        histories = await asyncio.gather(*map(self._probe, names))
+        generations = await asyncio.gather(*map(self._probe, names))
         conflicting = {
-            name: one for name, one in zip(names, histories, strict=True) if one not in (0, self._map.history)
+            name: generation
+            for name, generation in zip(names, generations, strict=True)
+            if generation not in (0, self._map.history)
         }
-        self._has_majority = 2 * (1 + histories.count(self._map.history)) > 1 + len(names)
-        is_news = bool(conflicting) and conflicting != self.conflicting
+        self._has_majority = 2 * (1 + generations.count(self._map.history)) > 1 + len(names)
+        is_new_conflict = bool(conflicting) and conflicting != self.conflicting
         self.conflicting = conflicting
         self._has_probed = True
         self._probe_at = self._loop.time() + PROBE_INTERVAL
         self._publish()
-        if is_news:
+        if is_new_conflict:
             logger.error("several clusters have the same id", problem=self.problem)
 
     async def _probe(self, name: NodeName) -> int:
-        """Return the history of the member's cluster; 0 if it is unknown, or if the member belongs to none with this id."""
+        """Return the generation of the member's cluster, or 0 if it is unknown or has another cluster id."""
         try:
             await self._transport.call(name, members_pb2.IntroduceRequest(), PROBE_TIMEOUT)
         except PeerUnreachable:
@@ -119,26 +124,39 @@ class SplitRestoreDetector(Subsystem):
 
     @property
     def problem(self) -> str:
-        """A description of the conflict and its repair; empty if there is none."""
+        """A description of the conflict with repair advice, or "" if there is no conflict.
+
+        `kvnode.doctor` splits the description from the advice at the first ". ".
+        """
         if not self.conflicting:
             return ""
         others = ", ".join(self.conflicting)
         if self._has_majority:
-            repair = f"{self._me} belongs to the majority: keep its data, and restart only {others} with an empty data directory"
+            repair = (
+                f"{self._me} belongs to the majority: keep its data, "
+                f"and restart only {others} with an empty data directory"
+            )
         elif 2 * max(Counter(self.conflicting.values()).values()) > len(self._map.members):
-            repair = f"The others are a majority: keep their data, and restart only {self._me} with an empty data directory"
+            repair = (
+                "The others are a majority: keep their data, "
+                f"and restart only {self._me} with an empty data directory"
+            )
         else:
-            repair = "Keep one node (the one with new writes, if any). Stop all the others, empty their data, then start them"
+            repair = (
+                "Keep one node (the one with new writes, if any). "
+                "Stop all the others, empty their data directories, then start them"
+            )
         return (
-            f"{self._me} and {others} are separate clusters with the same id, probably because a backup was restored more than "
-            f"once. {repair}. If a node then waits, its log names the kvctl command that it needs"
+            f"{self._me} and {others} are separate clusters with the same id, probably because a backup was "
+            f"restored more than once. {repair}. If a node then waits to join, its log shows the kvctl "
+            "command to run"
         )
 
     def _publish(self) -> None:
         awaited = awaited_members(self._map)
         members = [member.name for member in self._map.members]
         self.conflicting = {
-            name: history for name, history in self.conflicting.items() if awaited and name in members
+            name: generation for name, generation in self.conflicting.items() if awaited and name in members
         }
         if not awaited or self._has_majority:
             self._on_refusal("")

@@ -1,8 +1,9 @@
-"""A cluster that has lost the majority of its disks goes on from one node that has the data: `kvnode force-new-cluster`.
+"""Implements `kvnode force-new-cluster`: restarts a cluster that lost its quorum from one surviving node.
 
-This gives up what Raft guarantees, and so only a person may do it, on a node that does not run. Everything that the node's logs
-hold is taken for committed; it becomes the only voter of every shard, and the cluster gets another `history`, so that the lost
-nodes, should they turn up again, are refused. Other nodes then join as empty ones.
+This breaks Raft's guarantees, so only an operator may run it, and only on a stopped node. Every entry in the
+node's logs is treated as committed, and the node becomes the only voter of every shard. The cluster gets a
+new generation id, so that the lost nodes are rejected if they return. Other nodes then join with empty data
+directories.
 """
 
 from __future__ import annotations
@@ -29,39 +30,44 @@ from kvnode.types import Entry, Index, NodeName, Shard, Term
 
 @dataclass(frozen=True, slots=True)
 class Survivor:
-    """What is on the disk of the node that shall go on."""
+    """The state recovered from the data directory of the surviving node."""
 
     me: NodeName
     cluster_id: str
     cluster_map: ClusterMap
     recovered: Recovered
     ends: dict[Shard, tuple[Term, Index]]
-    """Where the log of each shard that it holds ends."""
+    """The term and index of the last log entry of each shard that the node hosts."""
 
     @property
     def others(self) -> list[NodeName]:
-        """Members that are given up."""
+        """The other members, which the new cluster drops."""
         return [member.name for member in self.cluster_map.members if member.name != self.me]
 
     @property
     def missing(self) -> list[Shard]:
-        """Shards that have no copy here."""
+        """The shards that have no replica on this node."""
         return [shard for shard in range(len(self.cluster_map.shards)) if shard not in self.ends]
 
 
-def examine(log: Wal, store: Store, where: str) -> Survivor:
-    """Reads what there is; the log may be written afterwards. Raises `UnusableDirectory`, `Corrupt`."""
-    recovered = replay(log.recover())
+def examine(wal: Wal, store: Store, path: str) -> Survivor:
+    """Read the surviving node's state, leaving the WAL ready for writes.
+
+    Raises:
+        UnusableDirectory: The directory at `path` does not belong to a cluster.
+        Corrupt: The WAL or the store cannot be read.
+    """
+    recovered = replay(wal.recover())
     if recovered.identity is None or recovered.cluster_map is None:
-        raise UnusableDirectory(f"{where} belongs to no cluster: there is nothing to recover from")
+        raise UnusableDirectory(f"{path} belongs to no cluster, so there is nothing to recover")
     stored = store.get(0, CLUSTER_MAP)
     maps = [recovered.cluster_map, *([members_pb2.ClusterMap.FromString(stored)] if stored else [])]
-    latest = max(maps, key=lambda one: one.epoch)
+    latest = max(maps, key=lambda candidate: candidate.epoch)
     me = recovered.identity.node
     ends = {}
-    for shard, place in enumerate(latest.shards):
-        # (Of a shard that is on its way here only a part may have come.)
-        if me in [*place.now.voters, *place.now.followers]:
+    for shard, placement in enumerate(latest.shards):
+        # Ignore shards that are still moving to this node, because their data may be incomplete.
+        if me in [*placement.now.voters, *placement.now.followers]:
             position = StateMachine.position(store.get(shard, META))
             entries = recovered.shard(shard).log(shard, position.index, position.term, 1 << 62)
             if entries.last_index:
@@ -70,34 +76,35 @@ def examine(log: Wal, store: Store, where: str) -> Survivor:
 
 
 def force_new_cluster(
-    survivor: Survivor, log: Wal, store: Store, history: int, now_ms: int, trust_users: bool
+    survivor: Survivor, wal: Wal, store: Store, generation_id: int, now_ms: int, trust_users: bool
 ) -> None:
-    """Make this node the whole cluster. After a crash or an error it may be repeated.
+    """Make this node the only member of the cluster. The call can be repeated after a crash or an error.
 
     Args:
-        survivor: What `examine` has found.
-        log: The node's log, which has been read.
+        survivor: The result of `read_survivor`.
+        wal: The node's WAL, which has already been replayed.
         store: The node's store.
-        history: 64 random bits.
+        generation_id: A random 64-bit id for the new generation.
         now_ms: This host's time in Unix milliseconds.
-        trust_users: See `generation.inherited_rules`.
+        trust_users: If False, all users are suspended.
 
     Raises:
-        Corrupt: A shard's log cannot be applied. Nothing has been written then.
+        Corrupt: A shard's log cannot be applied. Nothing has been written.
     """
-    new_map = _map_of_one(survivor, history)
+    new_map = _single_member_map(survivor, generation_id)
     if new_map.HasField("access"):
         new_map.access.CopyFrom(generation.inherited_rules(new_map.access, trust_users))
     records: list[Record] = [NodeRecord(MAP_RECORD, new_map.SerializeToString())]
     rows: dict[Shard, Iterable[Change]] = {}
     for shard in survivor.ends:
         entries = _last_entries(survivor, shard, new_map)
-        records += [EntryRecord(shard, one.index, one.term, one.kind, one.data) for one in entries]
+        records += [EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data) for entry in entries]
         records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
         index = generation.first_index(entries[-1].index, survivor.recovered.alive_ms, now_ms)
         rows[shard] = _rows_at(index, survivor, shard, store, entries)
-    # One batch switches to the new generation. The store then jumps over the indexes that the lost nodes may have used.
-    log.write(records)
+    # One WAL batch switches to the new generation. The store then skips the indexes that the lost nodes may
+    # have used.
+    wal.write(records)
     store.commit(rows)
 
 
@@ -107,10 +114,11 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
     hlc = survivor.recovered.clock_bound
     configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
-    configure.begins_history = True  # Tokens and lease ids of what is lost name nothing new.
+    # Tokens and lease ids from the lost generation must not match anything in the new one.
+    configure.begins_history = True
     entries = [Entry(last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString())]
     if shard == 0:
-        # This map replaces whichever one the log has come to.
+        # An expected epoch of 0 replaces the map unconditionally.
         change = replication_pb2.Command(
             hlc=hlc, cluster=members_pb2.ClusterCommand(expected_epoch=0, map=new_map)
         )
@@ -134,11 +142,11 @@ def _rows_at(
     return table.freeze().items()
 
 
-def _map_of_one(survivor: Survivor, history: int) -> ClusterMap:
+def _single_member_map(survivor: Survivor, generation_id: int) -> ClusterMap:
     new_map = successor(survivor.cluster_map)
-    # Above every epoch that the lost nodes, or the rest of this log, may know.
+    # Skip every epoch that the lost nodes or the rest of this log may contain.
     new_map.epoch += 1_000
-    new_map.history = history
+    new_map.history = generation_id
     new_map.has_lost_history = True
     mine = member_of(new_map, survivor.me)
     assert mine is not None

@@ -55,7 +55,7 @@ STATES = {
 
 
 class Sample(NamedTuple):
-    """One value of a family. A histogram is a copy."""
+    """One labelled value of a metric family. A histogram value is a copy of the live histogram."""
 
     family: Family
     labels: tuple[str, ...]
@@ -67,7 +67,7 @@ Replicas = Mapping[Shard, Replica]
 
 
 class WireServer(Protocol):
-    """A server that counts; kvwire's does, grpcio's does not."""
+    """The counters of a gRPC server. Only kvwire's server provides them."""
 
     in_flight: int
     calls: int
@@ -76,11 +76,11 @@ class WireServer(Protocol):
 
     @property
     def connections(self) -> int:
-        """Open ones."""
+        """The number of open connections."""
 
     @property
     def buffered_bytes(self) -> int:
-        """Held for all connections."""
+        """The bytes buffered for all connections."""
 
 
 def collect_node(me: Origin, config: Config, status: NodeStatus) -> Iterator[Sample]:
@@ -115,7 +115,7 @@ def collect_requests(in_flight: Callable[[], int], recorder: Recorder) -> Iterat
 
 
 def _consistency(number: int) -> str:
-    """Its name. The number may be a client's own invention: then, as none."""
+    """Return the name of a consistency, treating an unknown number from a client as unspecified."""
     return CONSISTENCIES.get(number, CONSISTENCIES[0])
 
 
@@ -249,14 +249,17 @@ def collect_expiry(replicas: Replicas) -> Iterator[Sample]:
     yield Sample(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in replicas.values()))
 
 
-def collect_security(guard: Authenticator) -> Iterator[Sample]:
+def collect_security(authenticator: Authenticator) -> Iterator[Sample]:
     """Yield the remaining lifetimes of certificates, and the audit counters."""
     now = time.time()
-    for whose, expiry in guard.expiries(now).items():
-        yield Sample(families.CERTIFICATE_EXPIRES, whose, expiry.ends - now)
-        yield Sample(families.CERTIFICATE_WARNING, whose, expiry.warning_s)
-    yield Sample(families.PLAIN_CALLS, (), guard.plain_calls)
-    for family, counts in ((families.AUDIT, guard.audit.counts), (families.AUDIT_LOST, guard.audit.lost)):
+    for labels, expiry in authenticator.expiries(now).items():
+        yield Sample(families.CERTIFICATE_EXPIRES, labels, expiry.ends - now)
+        yield Sample(families.CERTIFICATE_WARNING, labels, expiry.warning_s)
+    yield Sample(families.PLAIN_CALLS, (), authenticator.plain_calls)
+    for family, counts in (
+        (families.AUDIT, authenticator.audit.counts),
+        (families.AUDIT_LOST, authenticator.audit.lost),
+    ):
         for event, count in counts.items():
             yield Sample(family, (event,), count)
 
@@ -284,7 +287,7 @@ def collect_storage(
 
 
 def collect_scrubber(scrubber: Scrubber) -> Iterator[Sample]:
-    """Yield the progress of scrubbing, and the numbers of damaged and repaired shards."""
+    """Yield the progress of scrubbing, and the numbers of corrupt and repaired shards."""
     yield Sample(families.SCRUBBED, (), scrubber.scrubbed_bytes)
     yield Sample(families.DAMAGED, (), len(scrubber.damaged))
     yield Sample(families.REPAIRS, (), scrubber.repaired)

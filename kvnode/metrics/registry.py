@@ -1,7 +1,7 @@
-"""A node's metrics, for Prometheus: what `/metrics` and `Cluster.Stats` show.
+"""Collects a node's metrics and formats them for `/metrics` and `Cluster.Stats`.
 
-Two steps, so that a scrape holds the event loop up for a fraction of its cost: `Metrics.read` copies values on the event loop
-(`collectors`), and `Exposition` makes text of them, wherever there is time. Names and words are in `definitions`.
+A scrape has two steps, so that it blocks the event loop only briefly. `Metrics.read` copies the values on the
+event loop, and `Exposition` formats them on another thread. `definitions` has the names and help texts.
 """
 
 from __future__ import annotations
@@ -36,78 +36,78 @@ class Metrics:
         self._collectors = collectors
 
     def read(self) -> list[Sample]:
-        """All values as they are now. Call it on the node's event loop."""
+        """Return the current samples. Call this on the node's event loop."""
         began = time.perf_counter()
-        readings = [sample for collect in self._collectors for sample in collect()]
-        readings.append(Sample(families.READ, (), time.perf_counter() - began))
-        return readings
+        samples = [sample for collect in self._collectors for sample in collect()]
+        samples.append(Sample(families.READ, (), time.perf_counter() - began))
+        return samples
 
     async def text(self) -> str:
-        """Everything as OpenMetrics text, made beside the event loop."""
+        """Return all metrics as OpenMetrics text, formatted on a worker thread."""
         return await asyncio.get_running_loop().run_in_executor(None, as_text, self.read())
 
 
-def as_text(readings: Iterable[Sample]) -> str:
-    """OpenMetrics; some hundredths of a second of work."""
+def as_text(samples: Iterable[Sample]) -> str:
+    """Format samples as OpenMetrics text. This takes tens of milliseconds."""
     encode, _ = choose_encoder("application/openmetrics-text; version=1.0.0")
-    return encode(Exposition(readings).registry).decode()
+    return encode(Exposition(samples).registry).decode()
 
 
 class Exposition:
-    """Readings as Prometheus's library wants them; and what it knows itself of the process."""
+    """A prometheus_client collector for given samples, in a registry with the library's process metrics."""
 
-    def __init__(self, readings: Iterable[Sample] = ()) -> None:
-        self.readings = readings
-        """To be replaced before each use."""
+    def __init__(self, samples: Iterable[Sample] = ()) -> None:
+        self.readings = samples
+        """The samples to expose. Replace them before each scrape."""
         self.registry = CollectorRegistry(auto_describe=True)
         self.registry.register(self)
         ProcessCollector(registry=self.registry)
         GCCollector(registry=self.registry)
 
     def describe(self) -> Iterator[Metric]:
-        """What there may be: Prometheus may ask for single ones by name."""
+        """Return all metric families without values, so that a scrape can select families by name."""
         return (_metric(family, ()) for family in FAMILIES)
 
     def collect(self) -> Iterator[Metric]:
-        """All families that have values, in order."""
+        """Return the families that have samples, in the order of their definitions."""
         by_family: dict[Family, list[Sample]] = {}
-        for reading in self.readings:
-            by_family.setdefault(reading.family, []).append(reading)
+        for sample in self.readings:
+            by_family.setdefault(sample.family, []).append(sample)
         return (_metric(family, by_family[family]) for family in FAMILIES if family in by_family)
 
 
-def _metric(family: Family, readings: Iterable[Sample]) -> Metric:
+def _metric(family: Family, samples: Iterable[Sample]) -> Metric:
     name = family.name
     text = family.help
     labels = family.labels
     unit = family.unit
     if family.kind == "info":
         info = InfoMetricFamily(name, text)
-        for reading in readings:
-            info.add_metric((), dict(zip(labels, reading.labels, strict=True)))
+        for sample in samples:
+            info.add_metric((), dict(zip(labels, sample.labels, strict=True)))
         return info
     if family.kind == "histogram":
         distribution = HistogramMetricFamily(name, text, labels=labels, unit=unit)
-        for reading in readings:
-            assert isinstance(reading.value, Histogram)
+        for sample in samples:
+            assert isinstance(sample.value, Histogram)
             distribution.add_metric(
-                reading.labels, _buckets(family, reading.value), reading.value.sum_us / family.divisor
+                sample.labels, _buckets(family, sample.value), sample.value.sum_us / family.divisor
             )
         return distribution
-    of_kind = CounterMetricFamily if family.kind == "counter" else GaugeMetricFamily
-    metric = of_kind(name, text, labels=labels, unit=unit)
-    for reading in readings:
-        assert not isinstance(reading.value, Histogram)
-        metric.add_metric(reading.labels, float(reading.value))
+    family_class = CounterMetricFamily if family.kind == "counter" else GaugeMetricFamily
+    metric = family_class(name, text, labels=labels, unit=unit)
+    for sample in samples:
+        assert not isinstance(sample.value, Histogram)
+        metric.add_metric(sample.labels, float(sample.value))
     return metric
 
 
 def _buckets(family: Family, histogram: Histogram) -> list[tuple[str, float]]:
-    """Upper bound -> how many are at most that."""
+    """Return the cumulative count for each bucket's upper bound."""
     return [*zip(_edges(family), histogram.cumulative(family.bounds), strict=True), ("+Inf", histogram.count)]
 
 
 @functools.cache
 def _edges(family: Family) -> tuple[str, ...]:
-    """The bounds as labels."""
+    """Return the buckets' upper bounds as label values."""
     return tuple(str(bound / family.divisor) for bound in family.bounds)

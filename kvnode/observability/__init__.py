@@ -1,1 +1,1 @@
-"""What the node says about itself: logs, traces. Explains, and never decides."""
+"""Logging, tracing and latency measurement. Nothing in this package affects the node's decisions."""

@@ -1,7 +1,7 @@
-"""Traces of what is not a request: elections, snapshots, disk stalls, and what became of eventual writes after their answer.
+"""Creates spans for background work: elections, snapshots, disk stalls, watch events and eventual writes.
 
-Owns their names and attributes. They are told by who does the work; nothing waits for them and nothing depends
-on them. What belongs to a sampled request is linked to it; the rest is bounded a second, as are requests that nobody sampled.
+Subsystems report the work after it has completed. Work caused by a sampled request is linked to that
+request's trace. Other spans share the per-second limit of tail-sampled requests.
 """
 
 from __future__ import annotations
@@ -22,131 +22,131 @@ from kvnode.types import Index, NodeName, Seconds, Shard
 
 _CAUSES = {
     cluster_pb2.LEADERSHIP_CAUSE_START: "the shard's first leader since its replicas started",
-    cluster_pb2.LEADERSHIP_CAUSE_NODE_FAILED: "the leader before was FAILED",
-    cluster_pb2.LEADERSHIP_CAUSE_TIMEOUT: "nothing was heard from the leader before",
-    cluster_pb2.LEADERSHIP_CAUSE_TRANSFER: "the leader before handed it over",
+    cluster_pb2.LEADERSHIP_CAUSE_NODE_FAILED: "the previous leader was FAILED",
+    cluster_pb2.LEADERSHIP_CAUSE_TIMEOUT: "the previous leader stopped responding",
+    cluster_pb2.LEADERSHIP_CAUSE_TRANSFER: "the previous leader transferred leadership",
 }
 
 
 class BackgroundTracer:
-    """Of one node."""
+    """Turns the events that a node's subsystems report into spans."""
 
     def __init__(
         self,
         me: NodeName,
-        observer: Telemetry,
+        telemetry: Telemetry,
         loop: asyncio.AbstractEventLoop,
         replicas: Mapping[Shard, Replica],
     ) -> None:
         self._me = me
-        self._observer = observer
-        self._recorder = observer.recorder
-        self._spans = observer.spans
+        self._telemetry = telemetry
+        self._recorder = telemetry.recorder
+        self._spans = telemetry.spans
         self._loop = loop
         self._replicas = replicas
         self._recovered = {shard: replica.raft.log.last_index for shard, replica in replicas.items()}
-        """Entries up to here may be applied for the second time: the life before told of them."""
+        """The last recovered index of each shard. The previous incarnation traced the entries up to it."""
 
-    def _ended(
+    def _record_until_now(
         self, name: str, seconds: Seconds, attributes: dict[str, Any], *, failed: bool = False
     ) -> None:
-        """Something took `seconds`, until now."""
-        now = self._observer.clock()
+        """Record a span that ends now and lasted `seconds`."""
+        now = self._telemetry.clock()
         self._recorder.episode(name, now - max(seconds, 0.0), now, attributes, failed=failed)
 
-    # ---- leaderships, disks, snapshots -------------------------------------------------------------------------------
+    # ---- elections, disk stalls, snapshots and watches -----------------------------------------------------
 
     def on_leadership(self, shard: Shard, leadership: Leadership) -> None:
-        """This node leads a shard; the trace is the time in which nobody could serve it."""
+        """Record an election that this node won. The span covers the time without a serving leader."""
         attributes = {
             "kvnode.shard": shard,
             "kvnode.term": leadership.term,
             "kvnode.leader": self._me,
             "kvnode.leader.previous": leadership.previous,
-            "kvnode.cause": _CAUSES.get(leadership.cause, "not known"),
+            "kvnode.cause": _CAUSES.get(leadership.cause, "unknown"),
         }
         ago = self._loop.time() - leadership.serves_since
         since = leadership.leaderless_since
-        end = self._observer.clock() - max(ago, 0.0)
+        end = self._telemetry.clock() - max(ago, 0.0)
         self._recorder.episode(
             "kvnode.election", end - max(leadership.serves_since - since, 0.0), end, attributes
         )
 
     def on_disk_moves_again(self, seconds: Seconds) -> None:
-        """A write of the log hung for so long that this node's leaders stepped down."""
-        self._ended(
-            "kvnode.disk_stall", seconds, {"kvnode.cause": "a write of the log did not end"}, failed=True
+        """Record a WAL write that stalled for so long that this node's leaders stepped down."""
+        self._record_until_now(
+            "kvnode.disk_stall", seconds, {"kvnode.cause": "a WAL write stalled"}, failed=True
         )
 
     def on_snapshot_sent(
         self, shard: Shard, to: NodeName, index: Index, success: bool, seconds: Seconds
     ) -> None:
-        """A follower's next entry was no longer in this leader's log."""
+        """Record an attempt to send a snapshot to a follower."""
         attributes = {
             "kvnode.shard": shard,
             "kvnode.node": to,
             "kvnode.index": index,
             "kvnode.cause": f"{to} needs entries that are no longer in the log",
         }
-        self._ended("kvnode.snapshot.send", seconds, attributes, failed=not success)
+        self._record_until_now("kvnode.snapshot.send", seconds, attributes, failed=not success)
 
     def on_snapshot_installed(self, shard: Shard, sender: NodeName, index: Index, seconds: Seconds) -> None:
-        """The shard's rows here were replaced by a leader's."""
+        """Record the installation of a snapshot from the leader."""
         attributes = {
             "kvnode.shard": shard,
             "kvnode.node": sender,
             "kvnode.index": index,
             "kvnode.cause": "this replica was too far behind",
         }
-        self._ended("kvnode.snapshot.install", seconds, attributes)
+        self._record_until_now("kvnode.snapshot.install", seconds, attributes)
 
     def on_delivered(self, shard: Shard, traceparent: str, applied_at: float, blocked_us: int) -> None:
-        """A write's event leaves for a watch; the trace is the time since its apply, in the observer's clock."""
+        """Record the delivery of a sampled write to a watch. `applied_at` is on the telemetry clock."""
         if (link := _link(traceparent)) is not None:
             attributes = {"kvnode.shard": shard, "kvnode.watch.blocked_us": blocked_us}
             self._recorder.episode(
-                "kvnode.watch.deliver", applied_at, self._observer.clock(), attributes, links=[link]
+                "kvnode.watch.deliver", applied_at, self._telemetry.clock(), attributes, links=[link]
             )
 
-    # ---- eventual writes ---------------------------------------------------------------------------------------------
+    # ---- eventual writes -----------------------------------------------------------------------------------
 
     def on_replicated(
         self, peer: NodeName, writes: Sequence[replication_pb2.EventualWrite], sent: float
     ) -> None:
-        """A peer holds them too; `sent`: when they left, in the observer's clock."""
+        """Record that a peer has acknowledged eventual writes. `sent` is on the telemetry clock."""
         links = [link for write in writes if (link := _link(write.traceparent))]
         if links:
             attributes = {"kvnode.node": peer, "kvnode.batch.records": len(writes)}
-            self._spans.episode("kvnode.eventual.replicate", sent, self._observer.clock(), attributes, links)
+            self._spans.episode("kvnode.eventual.replicate", sent, self._telemetry.clock(), attributes, links)
 
     def on_settled(self, shard: Shard, settled: Sequence[Settled]) -> None:
-        """Eventual writes have got their place here: in the log's order, with an effect or without."""
-        for one in settled:
-            link = _link(one.write.traceparent)
-            is_superseded = one.superseded is not None
-            if one.index <= self._recovered.get(shard, 0):
+        """Record that eventual writes were applied or superseded at their positions in the log."""
+        for result in settled:
+            link = _link(result.write.traceparent)
+            is_superseded = result.superseded is not None
+            if result.index <= self._recovered.get(shard, 0):
                 continue
             if link is None and not (
-                is_superseded and one.write.origin.node == self._me and self._recorder.allows()
+                is_superseded and result.write.origin.node == self._me and self._recorder.allows()
             ):
                 continue
-            now = self._observer.clock()
+            now = self._telemetry.clock()
             attributes: dict[str, Any] = {
                 "kvnode.shard": shard,
-                "kvnode.node": one.write.origin.node,
-                "kvnode.revision": one.index,
+                "kvnode.node": result.write.origin.node,
+                "kvnode.revision": result.index,
                 "kvnode.outcome": "superseded" if is_superseded else "applied",
             }
-            if one.superseded is not None:
+            if result.superseded is not None:
                 attributes["kvnode.sampled_by"] = "superseded"
-                attributes["kvnode.cause"] = kv_pb2.SupersededReason.Name(one.superseded.reason)
-                attributes["kvnode.superseded.by"] = one.superseded.by
+                attributes["kvnode.cause"] = kv_pb2.SupersededReason.Name(result.superseded.reason)
+                attributes["kvnode.superseded.by"] = result.superseded.by
             links = [link] if link else []
-            write = self._observer.times.write_of(shard, one.index)
+            write = self._telemetry.times.write_of(shard, result.index)
             if write is not None and self._replicas[shard].is_leader:
                 self._spans.episode("kvnode.eventual.sequence", write.submitted, now, attributes, links)
-            # (By the clocks of two nodes: never negative, and off by what these differ.)
-            age = max(self._observer.wall_ms() - (one.write.hlc >> 16), 0) / 1000
+            # This compares the clocks of two nodes, so it includes their skew and is clamped at 0.
+            age = max(self._telemetry.wall_ms() - (result.write.hlc >> 16), 0) / 1000
             self._spans.episode("kvnode.eventual.apply", now - age, now, attributes, links)
 
 

@@ -1,8 +1,4 @@
-"""A part of a request that other nodes, or other tasks, work on: a stage that is known by its span before it has ended.
-
-Owns the trace context of that work: while the part runs, the task's current span is the stage, so whatever is sent for it, or
-spawned, is its child.
-"""
+"""A request stage that has its own span while it runs, so that work on other nodes can be its child."""
 
 from __future__ import annotations
 
@@ -16,7 +12,10 @@ from kvnode.observability.tracing import child_of, context_of
 
 
 class ChildSpan:
-    """`with Part(timeline, stage, next_stage):`; without a trace it is only the stage."""
+    """A context manager that enters `stage`, makes its span current, and enters `after` on exit.
+
+    Calls and tasks started inside become children of the stage. Without a trace, only the stage is timed.
+    """
 
     __slots__ = ("_after", "_attributes", "_stage", "_timeline", "_token")
 
@@ -30,8 +29,8 @@ class ChildSpan:
         self._token: Token[Context] | None = None
 
     def __enter__(self) -> None:
-        within = self._timeline.span or self._timeline.parent
-        span = None if within is None else child_of(within)
+        parent = self._timeline.span or self._timeline.parent
+        span = None if parent is None else child_of(parent)
         self._timeline.enter(self._stage, self._attributes, span)
         if span is not None:
             self._token = attach(context_of(span))

@@ -1,7 +1,7 @@
-"""How long Python's garbage collector stops the process: its full collections, which look at every object.
+"""Measures the pauses caused by full collections of Python's garbage collector.
 
-Owns a callback of `gc`. The small collections, of which there are hundreds a second, are left alone: looking at the clock for
-each would cost more than they do; `python_gc_collections_total` counts them.
+Collections of younger generations are not timed, because reading the clock would cost more than they do.
+`python_gc_collections_total` counts them.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ OLDEST_GENERATION = 2
 
 
 class GcPauses:
-    """Measures from `start` to `stop`."""
+    """Records the duration of each full garbage collection between `start` and `stop`."""
 
     def __init__(self) -> None:
         self.pauses = Histogram()
-        """In microseconds."""
+        """The pause durations in microseconds."""
         self._began = 0.0
 
     def start(self) -> None:
-        """Begins to measure."""
+        """Register the callback with `gc`."""
         gc.callbacks.append(self.on_collection)
 
     def stop(self) -> None:
-        """Measures no more."""
+        """Unregister the callback."""
         if self.on_collection in gc.callbacks:
             gc.callbacks.remove(self.on_collection)
 
     def on_collection(self, phase: str, info: Mapping[str, int]) -> None:
-        """`gc` begins ("start") or ends ("stop") a collection."""
+        """Handle the "start" or "stop" phase of a collection."""
         if info["generation"] != OLDEST_GENERATION:
             return
         if phase == "start":

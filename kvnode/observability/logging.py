@@ -1,14 +1,16 @@
-"""Structured logs: one line an event on standard output, JSON for machines or coloured text for people.
+"""Configures structured logging: one line per event on standard output, as JSON or as coloured text.
 
-Owns the process's logging, structlog's and the standard library's alike. Never raises into its caller and never stops the
-node: a line that cannot be written is dropped. Invariants: every line has `timestamp` (ISO 8601, UTC), `level`, `node` and
-`event`; `trace_id` and `span_id` wherever the event belongs to a request; `shard` and `term` wherever they are bound:
+This covers both structlog and the standard library. Logging never raises, and a line that cannot be written
+is dropped. Every line has `timestamp` (ISO 8601, UTC), `level`, `node` and `event`. Events that belong to a
+request also have `trace_id` and `span_id`.
 
+Call `bind` only after `configure_logging`, because a bound logger keeps the settings that it was created
+with. A call below the configured level costs 0.1 µs, so `log.debug` is acceptable anywhere except in the pure
+protocol cores. Pass values as fields instead of formatting them into the event.
+
+Example:
     log = get_logger("raft").bind(shard=3)
     log.info("became leader", term=7)
-
-Bind after `configure_logging`: a bound logger keeps the settings of its moment. A call below the configured level costs 0.1 µs,
-so `log.debug` may stand anywhere but in the pure cores; do not format text into the event, pass values.
 """
 
 from __future__ import annotations
@@ -40,21 +42,28 @@ _Render = Callable[[WrappedLogger, str, EventDict], bytes]
 
 
 class _Logger(structlog.BoundLoggerBase):
-    """Every logger's class. `set_level` exchanges its methods: loggers are cached, and a call that is off must cost nothing."""
+    """The class of all loggers.
+
+    `set_level` replaces its methods, which reaches cached loggers and keeps disabled calls nearly free.
+    """
 
 
 def get_logger(component: str) -> FilteringBoundLogger:
-    """A logger whose lines carry `component`: "raft", "storage". Cheap; may be made before `configure_logging`."""
+    """Return a logger that adds `component` to its lines. It may be created before `configure_logging`."""
     return cast(FilteringBoundLogger, structlog.get_logger(component=component))
 
 
 def configure_logging(
     config: Log, *, node: str, stream: BinaryIO | None = None, journal: bool | None = None
 ) -> None:
-    """Set up all logging of this process. `stream` is for tests; by default standard output.
+    """Set up all logging of this process.
 
-    Where that is the systemd journal (`journal`; None: look), each line begins with its priority as "<6>", which the journal
-    takes off again: `journalctl -p warning` then finds what it should. A journal that hangs holds nothing up.
+    Args:
+        config: The level and format.
+        node: The node name to add to each line.
+        stream: The output. The default is standard output.
+        journal: Whether the output is the systemd journal. None detects it. Lines for the journal get a
+            priority prefix such as "<6>" for `journalctl -p`, and are dropped if the journal would block.
     """
     stream = sys.stdout.buffer if stream is None else stream
     journal = is_journal(stream) if journal is None else journal
@@ -65,9 +74,9 @@ def configure_logging(
         event.setdefault("node", node)
         return event
 
-    def say_lost(lines: int) -> bytes:
-        said = {"timestamp": datetime.now(UTC).isoformat(), "level": "warning", "node": node}
-        return render(None, "warning", {**said, "event": "the journal lost lines", "lost": lines})
+    def render_lost(lines: int) -> bytes:
+        fields = {"timestamp": datetime.now(UTC).isoformat(), "level": "warning", "node": node}
+        return render(None, "warning", {**fields, "event": "the journal lost lines", "lost": lines})
 
     structlog.configure(
         processors=[
@@ -80,18 +89,18 @@ def configure_logging(
             render,
         ],
         wrapper_class=_Logger,
-        logger_factory=_Factory(_JournalLines(stream, say_lost) if journal else _Lines(stream)),
+        logger_factory=_Factory(_JournalWriter(stream, render_lost) if journal else _LineWriter(stream)),
         cache_logger_on_first_use=True,
     )
     logging.getLogger().handlers[:] = [_FromStandardLibrary()]
     set_level(config.level)
     logging.captureWarnings(True)
-    # (It logs each malformed `tracestate`, whole: any client could fill the disk with that.)
+    # This logger prints each malformed `tracestate` in full, which would let any client fill the disk.
     logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
 
 
 def set_level(level: str) -> None:
-    """The least level that is written from now on, by loggers that exist already, too."""
+    """Set the minimum log level of all loggers, including existing ones."""
     chosen = structlog.make_filtering_bound_logger(_LEVELS[level])
     for name, method in vars(chosen).items():
         if not name.startswith("__"):
@@ -100,7 +109,7 @@ def set_level(level: str) -> None:
 
 
 def add_trace(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
-    """A structlog processor: the ids of the request's trace, sampled or not, so that lines of all nodes can be joined."""
+    """Add the current trace and span ids to an event, so that the logs of all nodes can be correlated."""
     context = trace.get_current_span().get_span_context()
     if context.is_valid:
         event.setdefault("trace_id", f"{context.trace_id:032x}")
@@ -110,13 +119,13 @@ def add_trace(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDi
 
 def _render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> bytes:
     ordered = {**{name: event.pop(name) for name in _FIRST if name in event}, **event}
-    return json.dumps(ordered, default=_plain, ensure_ascii=False, separators=(",", ":")).encode(
+    return json.dumps(ordered, default=_json_default, ensure_ascii=False, separators=(",", ":")).encode(
         "utf-8", "backslashreplace"
     )
 
 
-def _plain(value: object) -> object:
-    """What JSON does not know: bytes as text, sets sorted (the same event is the same line), all else as str() says."""
+def _json_default(value: object) -> object:
+    """Convert a value that JSON cannot encode. Sets are sorted to make the output deterministic."""
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value).decode("utf-8", "backslashreplace")
     if isinstance(value, set | frozenset):
@@ -136,14 +145,14 @@ def _console(*, colors: bool) -> _Render:
 def _with_priority(render: _Render) -> _Render:
     def prefixed(logger: WrappedLogger, method: str, event: EventDict) -> bytes:
         prefix = priority(event.get("level", "")).encode()
-        # (A line that begins without a priority would get the stream's, which is another's.)
+        # Prefix every line, because a line without a prefix would get the stream's default priority.
         return b"\n".join(prefix + line for line in render(logger, method, event).split(b"\n"))
 
     return prefixed
 
 
-class _Lines:
-    """Writes whole lines; from any thread."""
+class _LineWriter:
+    """A thread-safe writer of whole lines."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -154,27 +163,31 @@ class _Lines:
             with self._lock:
                 self._stream.write(line + b"\n")
                 self._stream.flush()
-        except (OSError, ValueError):  # the reader is gone, or the stream is closed: nobody is left to tell
+        except (OSError, ValueError):
+            # The reader is gone or the stream is closed, so the error cannot be reported.
             pass
 
     debug = info = warning = warn = error = err = critical = fatal = exception = log = msg
 
 
-class _JournalLines(_Lines):
-    """Writes whole lines to the journal, and never waits for it. Its disk may hang while the node's own is well; a line that it
-    does not take is lost, and how many were is said as soon as it takes one."""
+class _JournalWriter(_LineWriter):
+    """A writer of whole lines to the systemd journal that never blocks.
 
-    def __init__(self, stream: BinaryIO, say_lost: Callable[[int], bytes]) -> None:
+    The journal's disk may hang while the node's disk is healthy. Lines that the journal does not accept are
+    dropped, and their number is logged once it accepts lines again.
+    """
+
+    def __init__(self, stream: BinaryIO, render_lost: Callable[[int], bytes]) -> None:
         self._socket = socket.socket(fileno=os.dup(stream.fileno()))
         self._lock = threading.Lock()
-        self._say_lost = say_lost
+        self._render_lost = render_lost
         self._rest = b""
-        """Of a line that was taken in part: it comes before anything else."""
+        """The unsent remainder of a partially written line, which must be sent first."""
         self._lost = 0
 
     def msg(self, line: bytes) -> None:
         with self._lock:
-            if self._lost and self._send(self._say_lost(self._lost) + b"\n"):
+            if self._lost and self._send(self._render_lost(self._lost) + b"\n"):
                 self._lost = 0
             if self._lost or not self._send(line + b"\n"):
                 self._lost += 1
@@ -182,7 +195,7 @@ class _JournalLines(_Lines):
     debug = info = warning = warn = error = err = critical = fatal = exception = log = msg
 
     def _send(self, line: bytes) -> bool:
-        """Whether the line is on its way."""
+        """Return True if the journal accepted at least the start of the line."""
         self._rest = self._rest[self._push(self._rest) :] if self._rest else b""
         if self._rest or not (taken := self._push(line)):
             return False
@@ -192,20 +205,20 @@ class _JournalLines(_Lines):
     def _push(self, data: bytes) -> int:
         try:
             return self._socket.send(data, socket.MSG_DONTWAIT)
-        except OSError:  # its queue is full, or it is gone
+        except OSError:  # The journal's queue is full, or the journal is gone.
             return 0
 
 
 class _Factory:
-    def __init__(self, lines: _Lines) -> None:
+    def __init__(self, lines: _LineWriter) -> None:
         self._lines = lines
 
-    def __call__(self, *_arguments: object) -> _Lines:
+    def __call__(self, *_arguments: object) -> _LineWriter:
         return self._lines
 
 
 class _FromStandardLibrary(logging.Handler):
-    """Hands records of `logging` (grpc, asyncio, opentelemetry, warnings) to structlog."""
+    """Forwards records of the `logging` module, such as those of grpc and asyncio, to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -219,10 +232,11 @@ class _FromStandardLibrary(logging.Handler):
 
 
 def _is_send_to_closed_call(record: logging.LogRecord) -> bool:
-    """Return True if grpcio reports that it could not send a response or a status, because the client has gone.
+    """Return True if grpcio reports that it could not respond because the client has disconnected.
 
-    grpcio ignores that failure if it has already noticed the closed call, and otherwise logs it as an error with a traceback.
-    The exception's class is private. With another message, the same class reports a misuse of the API, which stays an error.
+    grpcio ignores that failure if it has already noticed the closed call, and otherwise logs it as an error
+    with a traceback. The exception's class is private. With another message, the same class reports a misuse
+    of the API, which stays an error.
     """
     error = record.exc_info[1] if record.exc_info else None
     return type(error).__name__ == "ExecuteBatchError" and str(error).startswith('Failed "execute_batch"')

@@ -1,6 +1,6 @@
-"""How late the event loop runs what is due: whatever keeps it busy keeps every request and heartbeat of the node waiting.
+"""Measures event loop lag, which delays every request and heartbeat of the node.
 
-Owns a timer that is due ten times a second, and what it measured. Costs some microseconds a second.
+A timer fires ten times a second and records how late it is. This costs a few microseconds per second.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from kvnode.types import Seconds
 
 INTERVAL: Seconds = 0.1
 RECENT: Seconds = 15.0
-"""`greatest` looks back so far, at least; at most twice as far. Prometheus scrapes about as often."""
+"""The window of `recent_max`, which looks back one to two windows. It matches a typical scrape interval."""
 
 
 class LoopLag:
-    """Measures one event loop from `start` to `stop`."""
+    """Records the lag of an event loop between `start` and `stop`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.lags = Histogram()
-        """All that was measured, in microseconds."""
+        """All measured lags in microseconds."""
         self._loop = loop
         self._timer: asyncio.TimerHandle | None = None
-        # (Not by the loop's clock: uvloop's counts whole milliseconds.)
+        # These times use `time.perf_counter`, because uvloop's clock has only millisecond resolution.
         self._due: Seconds = 0.0
         self._since: Seconds = 0.0
-        self._greatest: Seconds = 0.0
-        self._greatest_before: Seconds = 0.0
+        self._window_max: Seconds = 0.0
+        self._previous_window_max: Seconds = 0.0
 
     def start(self) -> None:
-        """Begins to measure."""
+        """Start the timer."""
         self._since = time.perf_counter()
         self._arm(self._since)
 
     def stop(self) -> None:
-        """Measures no more."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     @property
     def greatest(self) -> Seconds:
-        """Of late; what is overdue at this moment counts."""
+        """The largest recent lag, including that of a timer that is overdue right now."""
         overdue = 0.0 if self._timer is None else time.perf_counter() - self._due
-        return max(self._greatest, self._greatest_before, overdue)
+        return max(self._window_max, self._previous_window_max, overdue)
 
     def _arm(self, now: Seconds) -> None:
         self._due = now + INTERVAL
@@ -57,11 +57,11 @@ class LoopLag:
         self._arm(now)
 
     def record(self, lag: Seconds, now: Seconds) -> None:
-        """Counts one lag; a timer that rang early was not late."""
+        """Record one lag. A timer that fired early counts as 0."""
         lag = max(0.0, lag)
         self.lags.record(int(lag * 1_000_000))
         if now - self._since >= RECENT:
-            self._greatest_before = self._greatest
-            self._greatest = 0.0
+            self._previous_window_max = self._window_max
+            self._window_max = 0.0
             self._since = now
-        self._greatest = max(self._greatest, lag)
+        self._window_max = max(self._window_max, lag)

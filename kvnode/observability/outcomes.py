@@ -1,4 +1,4 @@
-"""How requests end, in the words of traces and metrics."""
+"""Maps a request's result to the outcome and status labels of traces and metrics."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _STATUS: Final = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
 def outcome_of(error: BaseException | None) -> tuple[str, str]:
-    """How a request ended: "OK" or a reason, and the name of its gRPC status."""
+    """Return the outcome ("OK" or the error's reason) and the name of the gRPC status."""
     if error is None:
         return "OK", "OK"
     if isinstance(error, KvnodeError):
@@ -24,5 +24,5 @@ def outcome_of(error: BaseException | None) -> tuple[str, str]:
 
 
 def status_name(code: int) -> str:
-    """The name of a gRPC status code."""
+    """Return the name of a gRPC status code."""
     return _STATUS.get(code, "UNKNOWN")

@@ -1,8 +1,8 @@
-"""Every request, recorded: histograms of its stages always, spans where they are wanted.
+"""Records the latency of every request in histograms, and selects the requests that get spans.
 
-Owns when a request's spans are kept: it is sampled, or was slow, or failed; bounded a second where nobody asked for them. Spans
-are made a moment after the answer, from the timeline, so that a request is never held up by them and that slower followers'
-answers are known. Never raises into its caller's way and never decides anything.
+A request gets spans if it was sampled, was slow, or failed. The last two cases (tail sampling) are limited
+per second. Spans are built from the request's timeline shortly after the response, so that they never delay
+the request and can include the responses of slower followers.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ from kvnode.types import Seconds
 T = TypeVar("T")
 
 SPANS_AFTER_S: Final[Seconds] = 0.1
-"""Until a kept request's spans are made: slower followers answer meanwhile."""
-TIMER_BLUR: Final[Seconds] = 0.01
-"""By so much a timer may ring early."""
+"""The delay before a request's spans are built, during which slower followers can respond."""
+TIMER_TOLERANCE: Final[Seconds] = 0.01
+"""How early a timer may fire."""
 SPANS_AT_ONCE: Final = 32
-"""Requests whose spans are made in one turn of the event loop: a few milliseconds, for which all others wait."""
+"""The limit on requests whose spans are built in one loop iteration, which takes a few milliseconds."""
 PENDING_MAX: Final = 10_000
-"""Requests whose spans are to be made."""
+"""The limit on requests that wait for their spans to be built."""
 WINDOW: Final = 2_000
-"""Requests of one kind after which what is slow for it is decided anew."""
+"""The number of requests in a series after which its slow threshold is recomputed."""
 EXPECTED: Final = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "CANCELLED"})
-"""Outcomes that are not a failure of the store: their spans are not kept for them."""
+"""The outcomes that are not failures of the store, and so do not trigger tail sampling."""
 
 
 class Later(Protocol):
-    """`loop.call_later`."""
+    """The signature of `loop.call_later`."""
 
     def __call__(self, delay: float, callback: Callable[[], None], /) -> object: ...
 
 
 class Series:
-    """Requests of one operation and consistency."""
+    """The latency histograms and outcome counts of one combination of operation and consistency."""
 
     __slots__ = ("_window", "outcomes", "slow_s", "stages", "whole")
 
@@ -55,11 +55,11 @@ class Series:
         self.stages: dict[str, Histogram] = {}
         self.outcomes: dict[str, int] = {}
         self.slow_s = slow_s
-        """Requests that take longer are slow."""
+        """The threshold in seconds above which a request counts as slow."""
         self._window = Histogram()
 
     def record(self, timeline: Timeline, outcome: str, slow_s_max: float) -> float:
-        """Counts a request; answers its duration, seconds."""
+        """Record a completed request, and return its duration in seconds."""
         seconds = timeline.ended - timeline.began
         self.whole.record(int(seconds * 1e6))
         stages = self.stages
@@ -69,7 +69,7 @@ class Series:
                 histogram = stages[stage] = Histogram()
             histogram.record(int(spent * 1e6))
         if not timeline.hops:
-            # (A forwarded request is its first node's: it must not count twice.)
+            # Only the node that first received a request counts its outcome, so that it is not counted twice.
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
         if self.whole.count - self._window.count >= WINDOW:
             recent = self.whole.since(self._window)
@@ -79,7 +79,7 @@ class Series:
 
 
 class Recorder:
-    """Of one node."""
+    """Creates the timelines of a node's requests, and records them when the requests complete."""
 
     def __init__(self, clock: Clock, spans: Spans, tracing: Tracing, times: WalTimings, later: Later) -> None:
         self.clock = clock
@@ -87,39 +87,39 @@ class Recorder:
         self._tracing = tracing
         self._times = times
         self._later = later
-        self._request_log = None if tracing.is_silent else SlowLog(clock)
+        self._slow_log = None if tracing.is_silent else SlowLog(clock)
         self._pending: deque[tuple[Timeline, str, str, str]] = deque()
-        self._is_due = False
+        self._is_scheduled = False
         self._batches: dict[int, tuple[LogWrite, list[SpanContext]]] = {}
-        """By number: group commits, and the requests in them whose spans were made of late."""
+        """The group commits by number, each with the spans of its recently traced requests."""
         self.series: dict[tuple[str, int], Series] = {}
         self.kept: dict[str, int] = {}
-        """Why -> how many requests' spans were kept."""
+        """The number of traced requests by reason: "sampled", "slow" or "failed"."""
         self.ended = 0
         self.unkept = 0
-        """Requests that were slow or failed, and had to go without spans."""
+        """The number of traces that were dropped because of the rate limit or a full queue."""
         self.keep(tracing.settings)
 
     def keep(self, settings: TracingSettings) -> None:
-        """From now on keeps the requests that `settings` call slow, and at most so many a second."""
+        """Apply the slow threshold and the tail sampling rate of `settings`."""
         self._slow_s = settings.slow_ms / 1000 if settings.slow_ms else float("inf")
         self._per_second = settings.tail_samples_per_s_max
-        self._allowance = TokenBucket()
+        self._rate_limit = TokenBucket()
         for series in self.series.values():
-            series.slow_s = self._slow_s  # until the next window says what is usual
+            series.slow_s = self._slow_s  # The next window adapts the threshold again.
 
-    # ---- a request ---------------------------------------------------------------------------------------------------
+    # ---- recording -----------------------------------------------------------------------------------------
 
     def begin(
         self, operation: str, consistency: int, span: SpanContext | None, parent: SpanContext | None = None
     ) -> Timeline:
-        """A request arrives. `span`: its identity, where it has one; `parent`: whose child it is."""
-        # (Enums are open: a number that nobody knows must not make a series of its own.)
+        """Return the timeline for a new request, with its span context and parent span if it has them."""
+        # Protobuf enums are open. An unknown number from a client must not create a new series.
         known = consistency if consistency in CONSISTENCIES else 0
         return Timeline(self.clock, operation, known, span, parent)
 
     def count(self, operation: str, outcome: str) -> None:
-        """A request that was not looked at: it has an outcome, and no stages worth a histogram."""
+        """Count the outcome of a request that was rejected before it got a timeline."""
         series = self._series_of(operation, 0)
         series.outcomes[outcome] = series.outcomes.get(outcome, 0) + 1
 
@@ -130,14 +130,14 @@ class Recorder:
         return series
 
     def end(self, timeline: Timeline, outcome: str = "OK", status: str = "OK") -> None:
-        """It is answered: with OK, or the reason of its error and the gRPC status."""
+        """Record a completed request with its outcome ("OK" or the error's reason) and gRPC status."""
         timeline.finish()
         self.ended += 1
         series = self._series_of(timeline.operation, timeline.consistency)
         seconds = series.record(timeline, outcome, self._slow_s)
         failed = outcome not in EXPECTED
-        if self._request_log and (failed or seconds > self._slow_s):
-            self._request_log.tell(timeline, outcome, failed)
+        if self._slow_log and (failed or seconds > self._slow_s):
+            self._slow_log.tell(timeline, outcome, failed)
         span = timeline.span or timeline.parent
         if span is not None and span.trace_flags & TraceFlags.SAMPLED:
             self._keep(timeline, outcome, status, "sampled")
@@ -146,56 +146,56 @@ class Recorder:
         elif seconds > series.slow_s:
             self._maybe_keep(timeline, outcome, status, "slow")
 
-    def _maybe_keep(self, timeline: Timeline, outcome: str, status: str, why: str) -> None:
+    def _maybe_keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
         if self.allows():
-            self._keep(timeline, outcome, status, why)
+            self._keep(timeline, outcome, status, reason)
 
     def allows(self) -> bool:
-        """Whether something that nobody sampled may leave spans now; each True uses up a share of the second's."""
-        if not self._allowance.take(self.clock(), self._per_second):
+        """Take a token from the tail sampling rate limit. Return False if none is left."""
+        if not self._rate_limit.take(self.clock(), self._per_second):
             self.unkept += 1
             return False
         return True
 
-    def _keep(self, timeline: Timeline, outcome: str, status: str, why: str) -> None:
+    def _keep(self, timeline: Timeline, outcome: str, status: str, reason: str) -> None:
         if len(self._pending) >= PENDING_MAX:
             self.unkept += 1
             return
-        self.kept[why] = self.kept.get(why, 0) + 1
-        self._pending.append((timeline, outcome, status, why))
-        self._come_back(SPANS_AFTER_S)
+        self.kept[reason] = self.kept.get(reason, 0) + 1
+        self._pending.append((timeline, outcome, status, reason))
+        self._schedule(SPANS_AFTER_S)
 
-    def _come_back(self, after: Seconds) -> None:
-        if not self._is_due:
-            self._is_due = True
+    def _schedule(self, after: Seconds) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._later(after, self._on_due)
 
     def _on_due(self) -> None:
-        """Makes the spans of requests that ended long enough ago: of some now, of others in the event loop's next turn."""
-        self._is_due = False
+        """Build the spans of the requests that are due, leaving any excess for the next loop iteration."""
+        self._is_scheduled = False
         now = self.clock()
         made = 0
         while (
             self._pending
             and made < SPANS_AT_ONCE
-            and now - self._pending[0][0].ended > SPANS_AFTER_S - TIMER_BLUR
+            and now - self._pending[0][0].ended > SPANS_AFTER_S - TIMER_TOLERANCE
         ):
             self._make_spans()
             made += 1
         if made < SPANS_AT_ONCE:
             self._make_spans_of_batches()
         if self._pending:
-            self._come_back(max(self._pending[0][0].ended + SPANS_AFTER_S - now, 0.0))
+            self._schedule(max(self._pending[0][0].ended + SPANS_AFTER_S - now, 0.0))
 
     def flush(self) -> None:
-        """Makes the spans of all that is kept, at once."""
+        """Build the spans of all pending requests now."""
         while self._pending:
             self._make_spans()
         self._make_spans_of_batches()
 
     def _make_spans(self) -> None:
-        timeline, outcome, status, why = self._pending.popleft()
-        self.spans.request(timeline, outcome, status, why)
+        timeline, outcome, status, reason = self._pending.popleft()
+        self.spans.request(timeline, outcome, status, reason)
         write = self._times.write_of(*timeline.log) if timeline.log else None
         if write is not None and write.done and timeline.span is not None:
             self._batches.setdefault(write.number, (write, []))[1].append(timeline.span)
@@ -206,11 +206,11 @@ class Recorder:
         for write, requests in batches.values():
             self.spans.log_batch(write, requests)
 
-    # ---- what it knows -----------------------------------------------------------------------------------------------
+    # ---- results -------------------------------------------------------------------------------------------
 
     @property
     def latency(self) -> dict[tuple[str, int, str], Histogram]:
-        """By operation, consistency and stage; stage "": the whole request."""
+        """The histograms by operation, consistency and stage. The stage "" is the whole request."""
         found: dict[tuple[str, int, str], Histogram] = {}
         for (operation, consistency), series in self.series.items():
             found[operation, consistency, ""] = series.whole
@@ -221,7 +221,7 @@ class Recorder:
 
     @property
     def outcomes(self) -> dict[tuple[str, int, str], int]:
-        """By operation, consistency and "OK" or the reason of the error."""
+        """The request counts by operation, consistency and outcome."""
         return {
             (operation, consistency, outcome): count
             for (operation, consistency), series in self.series.items()
@@ -229,6 +229,6 @@ class Recorder:
         }
 
     def episode(self, name: str, start: float, end: float, attributes: dict[str, Any], **more: Any) -> None:
-        """A trace of its own of something that is not a request: see `Spans.episode`."""
+        """Emit a span for background work if the rate limit allows it. See `Spans.background`."""
         if self.allows():
             self.spans.episode(name, start, end, attributes, **more)

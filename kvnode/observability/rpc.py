@@ -1,10 +1,10 @@
-"""Calls of the public services, from arrival to answer: their trace, their timeline, and the stages that they may ask for.
+"""Instruments calls of the public gRPC services with a trace context and a timeline.
 
-Owns what metadata say about that: W3C Trace Context, and `x-kvnode-timing: 1`, which asks for the stages in the trailing
-metadata. Never looks into requests. Invariants: every call has a trace id in its task's context, sampled or not, so that log
-lines of all nodes can be joined; who began a trace decides whether it is sampled, everybody else follows.
+This module reads the W3C Trace Context headers and `x-kvnode-timing: 1`, which requests the stage durations
+in the trailing metadata. Every call that runs in a task has a trace id in its context, sampled or not, so
+that the logs of all nodes can be correlated. The originator of a trace decides whether it is sampled.
 
-The semantic conventions for spans of RPCs: https://opentelemetry.io/docs/specs/semconv/rpc/grpc/.
+Spans follow the semantic conventions at https://opentelemetry.io/docs/specs/semconv/rpc/grpc/.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from kvnode.observability.tracing import (
 TIMING: Final = "x-kvnode-timing"
 HOPS: Final = "kvnode-hops"
 ACCESS_EPOCH: Final = "kvnode-access"
-"""Metadata of a forwarded request: how often it was, and which rules its sender knows."""
+"""Headers of a forwarded request: its hop count, and the epoch of the sender's access rules."""
 
 
 class Headers(NamedTuple):
-    """What a call's metadata say to us."""
+    """The metadata of a call that concerns tracing, forwarding and timing."""
 
     traceparent: str | bytes = ""
     tracestate: str | bytes = ""
@@ -44,7 +44,7 @@ class Headers(NamedTuple):
 
 
 def headers_of(metadata: Sequence[tuple[str, str | bytes]] | None) -> Headers:
-    """In one pass: most calls have none of them."""
+    """Extract the `Headers` from a call's metadata in one pass."""
     parent: str | bytes = ""
     state: str | bytes = ""
     hops: str | bytes = ""
@@ -62,31 +62,33 @@ def headers_of(metadata: Sequence[tuple[str, str | bytes]] | None) -> Headers:
 
 
 class RpcInstrumentation:
-    """Of one node."""
+    """Starts and finishes the timelines of a node's calls and batch operations."""
 
     def __init__(self, recorder: Recorder, tracing: Tracing) -> None:
         self._recorder = recorder
         self._tracing = tracing
 
     def arrive(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
-        """A call arrives, in the task that serves it alone."""
+        """Start the timeline of a call that has its own task, and make its span current in that task."""
         remote = (
             span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
         )
         span = self._tracing.begin() if remote is None else child_of(remote)
         if span is not None:
-            attach(context_of(span))  # It ends with the task.
+            attach(context_of(span))  # No detach is needed, because the context ends with the task.
         timeline = self._recorder.begin(operation, consistency, span, remote)
         timeline.peer = call.peer()
         return timeline
 
     def is_plain(self, metadata: Sequence[tuple[str, str | bytes]]) -> bool:
-        """Whether nothing in a call's metadata concerns us but, maybe, its trace."""
+        """Return True if the call is neither forwarded nor asks for timing. It may have a trace context."""
         return all(key not in (HOPS, TIMING) for key, _ in metadata)
 
     def begin(self, operation: str, consistency: int, call: kvwire.ServerCall) -> Timeline:
-        """The same for a call that no task serves: it logs nothing, so that its trace needs an identity only if it is sampled,
-        or its caller gave it one."""
+        """Start the timeline of a fast path call, which has no task.
+
+        Such a call logs nothing, so it needs a span context only if it is sampled or the client sent one.
+        """
         remote = None
         if call.head.metadata:
             headers = headers_of(call.head.metadata)
@@ -101,18 +103,18 @@ class RpcInstrumentation:
         return timeline
 
     def refuse(self, operation: str, error: KvnodeError) -> None:
-        """A call was refused before it was looked at."""
+        """Count a call that was rejected before its timeline started."""
         self._recorder.count(operation, error.reason)
 
     def end(self, timeline: Timeline, error: BaseException | None = None) -> None:
-        """Such a call is answered, or has failed."""
+        """Finish the timeline of a fast path call."""
         outcome, status = outcome_of(error)
         self._recorder.end(timeline, outcome, status)
 
     def operation(
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
-        """One operation of a batch, in a task of its own."""
+        """Start the timeline of a batch operation that has its own task, and make its span current."""
         timeline = self.part(operation, consistency, batch, traceparent, number)
         if timeline.span is not None:
             attach(context_of(timeline.span))
@@ -121,7 +123,7 @@ class RpcInstrumentation:
     def part(
         self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
     ) -> Timeline:
-        """The same without a task; a `traceparent` of its own makes it part of that trace."""
+        """Start the timeline of a batch operation. With its own `traceparent`, it joins that trace."""
         remote = span_context_of(traceparent) if traceparent else None
         span = None if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote or batch.span)
@@ -129,16 +131,16 @@ class RpcInstrumentation:
         return timeline
 
     def end_operation(self, timeline: Timeline, outcome: str = "OK", code: int = 0) -> None:
-        """An operation of a batch has ended."""
+        """Finish the timeline of a batch operation."""
         self._recorder.end(timeline, outcome, status_name(code))
 
     def fail(self, timeline: Timeline, error: BaseException) -> None:
-        """An operation of a batch got no answer: its call ended first."""
+        """Finish the timeline of a batch operation whose call ended before the operation did."""
         self._recorder.end(timeline, *outcome_of(error))
 
     def leave(
         self, timeline: Timeline, error: BaseException | None, headers: Headers
     ) -> tuple[tuple[str, str], ...]:
-        """A call is answered, or has failed: its trailing metadata."""
+        """Finish the timeline of a call that has its own task, and return its trailing metadata."""
         self._recorder.end(timeline, *outcome_of(error))
         return ((TIMING, server_timing(timeline)),) if headers.wants_timing else ()

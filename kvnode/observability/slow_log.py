@@ -1,7 +1,7 @@
-"""One line of log for a request that failed or was slow, with its trace id: the way from a node's log to `kvctl trace`.
+"""Logs slow and failed requests with their trace ids, which can be passed to `kvctl trace`.
 
-Owns which of them are told: of each outcome one a second, and how many others there were since, so that a bad minute does not
-fill the disk. Never looks into requests.
+At most one line per outcome is logged each second, so that an outage does not fill the disk. Each line has
+the number of requests that were suppressed since the previous one.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ from kvnode.types import Seconds
 logger = get_logger("requests")
 
 INTERVAL: Seconds = 1.0
-"""Between two lines about the same outcome."""
-OPERATORS = "cluster."
-"""What operators ask begins so. It is not told: they see the answer, and their questions would take users' requests' place."""
+"""The minimum time between two lines with the same outcome."""
+ADMIN_PREFIX = "cluster."
+"""The prefix of admin operations, which are not logged so that they do not crowd out users' requests."""
 
 
 class SlowLog:
-    """Of one node."""
+    """A rate-limited log of slow and failed requests."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._told: dict[str, tuple[Seconds, int]] = {}
-        """Outcome -> when it was told last, and how many there were since then."""
+        self._last_logged: dict[str, tuple[Seconds, int]] = {}
+        """For each outcome, the time of its last line and the number of requests suppressed since then."""
 
     def tell(self, timeline: Timeline, outcome: str, failed: bool) -> None:
-        """A request has ended: it failed, or was slow. The line is in the request's trace, whoever ends it."""
-        if timeline.operation.startswith(OPERATORS):
+        """Log a slow or failed request under its own trace id, unless the rate limit suppresses it."""
+        if timeline.operation.startswith(ADMIN_PREFIX):
             return
         now = self._clock()
-        told, others = self._told.get(outcome, (now - INTERVAL, 0))
-        if now - told < INTERVAL:
-            self._told[outcome] = told, others + 1
+        logged_at, suppressed = self._last_logged.get(outcome, (now - INTERVAL, 0))
+        if now - logged_at < INTERVAL:
+            self._last_logged[outcome] = logged_at, suppressed + 1
             return
-        self._told[outcome] = now, 0
+        self._last_logged[outcome] = now, 0
         if timeline.span is None:
             timeline.span = child_of(timeline.parent) if timeline.parent else root(NOT_SAMPLED)
         token = attach(context_of(timeline.span))
         try:
-            self._write(timeline, outcome, failed, others)
+            self._write(timeline, outcome, failed, suppressed)
         finally:
             detach(token)
 
     @staticmethod
-    def _write(timeline: Timeline, outcome: str, failed: bool, others: int) -> None:
+    def _write(timeline: Timeline, outcome: str, failed: bool, suppressed: int) -> None:
         stage, spent = max(timeline.sums().items(), key=lambda item: item[1])
         log = logger.warning if failed else logger.info
         log(
@@ -61,7 +61,7 @@ class SlowLog:
             longest_stage=stage,
             longest_stage_ms=_ms(spent),
             **({"peer": timeline.peer} if timeline.peer else {}),
-            **({"others_since": others} if others else {}),
+            **({"others_since": suppressed} if suppressed else {}),
         )
 
 

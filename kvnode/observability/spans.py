@@ -1,8 +1,8 @@
-"""Makes spans of what has ended already: requests from their timelines, and episodes such as elections.
+"""Builds OpenTelemetry spans after the fact, from request timelines and from background work.
 
-Owns the shape of a request's spans: which there are, their names, parents and attributes (semantic conventions for RPC and
-databases). Never on a request's way: it is called afterwards, for the requests that are kept. Followers' appends are told by
-the leader from what their answers said, so a request that nobody sampled is explained as well as one that was.
+Names and attributes follow the semantic conventions for RPC and databases. This code runs only for selected
+requests, after they have completed. The leader builds the spans of followers' appends from the timings in
+their responses, so a tail-sampled request has as much detail as a head-sampled one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,13 @@ from kvnode.observability.tracing import Tracing, child_of, root
 from kvnode.observability.wal_timings import FollowerAppend, LogWrite, WalTimings
 
 LINKS_MAX = 128
-"""Of a span: the SDKs' limit. Who is not linked is found by `kvnode.batch.id`."""
-BLAMED = frozenset({"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"})
-"""gRPC statuses that mean an error of the server (semantic conventions for gRPC)."""
+"""The OpenTelemetry SDKs' limit on links per span. Unlinked requests are found by `kvnode.batch.id`."""
+SERVER_ERRORS = frozenset(
+    {"UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"}
+)
+"""The gRPC statuses that count as server errors in the semantic conventions for gRPC."""
 CLOCK_STEP_NS = 5_000_000
-"""Clocks that differ by less than they did are not compared anew."""
+"""The smallest change in the offset between the wall clock and the stage clock that is applied."""
 CONSISTENCIES: dict[int, str] = {
     kv_pb2.CONSISTENCY_EVENTUAL: "eventual",
     kv_pb2.CONSISTENCY_STRONG: "strong",
@@ -37,48 +39,55 @@ _ERROR = Status(StatusCode.ERROR)
 
 
 class Spans:
-    """Of one node."""
+    """Builds a node's spans and emits them to `Tracing`."""
 
     def __init__(
         self, tracing: Tracing, times: WalTimings, wall_ns: Callable[[], int] = time.time_ns
     ) -> None:
-        """`wall_ns`: Unix nanoseconds."""
         self._tracing = tracing
         self._times = times
         self._wall_ns = wall_ns
         self.failed_nodes: Callable[[], Sequence[str]] = tuple
-        """Who is FAILED now, as this node sees it."""
+        """Returns the nodes that this node currently considers FAILED."""
         self._scope = InstrumentationScope("kvnode", tracing.version)
         self._offset_ns = 0
-        """From the clock of stages to the wall clock."""
+        """The offset from the stage clock to the wall clock."""
 
-    # ---- requests ----------------------------------------------------------------------------------------------------
+    # ---- requests ------------------------------------------------------------------------------------------
 
-    def request(self, timeline: Timeline, outcome: str, status: str, why: str) -> None:
-        """The spans of a request that is kept because of `why`, which ended with a gRPC status and the reason `outcome`."""
-        self._compare_clocks()
+    def request(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> None:
+        """Emit the spans of a completed request. `sampled_by` is the reason why it was selected."""
+        self._update_clock_offset()
         if timeline.span is None:
             timeline.span = child_of(timeline.parent) if timeline.parent else root()
         span = _sampled(timeline.span)
-        attributes = self._attributes(timeline, outcome, status, why)
-        is_error = status in BLAMED
+        attributes = self._attributes(timeline, outcome, status, sampled_by)
+        is_error = status in SERVER_ERRORS
         is_call = timeline.peer is not None
-        made = [self._stage(span, stage) for stage in timeline.stages()]
-        for aside in timeline.asides or ():
-            of_aside = dict(aside.attributes)
-            made.append(
-                self._span(aside.name, _sampled(aside.span), aside.parent, aside.start, aside.end, of_aside)
+        spans = [self._stage(span, stage) for stage in timeline.stages()]
+        for parallel in timeline.asides or ():
+            parallel_attributes = dict(parallel.attributes)
+            spans.append(
+                self._span(
+                    parallel.name,
+                    _sampled(parallel.span),
+                    parallel.parent,
+                    parallel.start,
+                    parallel.end,
+                    parallel_attributes,
+                )
             )
         if timeline.log is not None:
             shard, index = timeline.log
             commit = self._times.commit_of(shard, index)
             appends = self._times.appends_of(shard, index)
-            made += [
-                self._append(span, peer, one, commit is not None and commit.by == peer)
-                for peer, one in appends.items()
+            spans += [
+                self._append(span, peer, append, commit is not None and commit.by == peer)
+                for peer, append in appends.items()
             ]
-        # Last, as a span that ended last: exporters cut where a batch is full, and who finds a request finds all its parts.
-        made.append(
+        # Emit the request's own span last. Exporters may split a batch, and a reader that finds this span
+        # must also find its children.
+        spans.append(
             self._span(
                 method_of(timeline) if is_call else _name(timeline.operation),
                 span,
@@ -90,12 +99,12 @@ class Spans:
                 _ERROR if is_error else _OK,
             )
         )
-        self._tracing.emit(made)
+        self._tracing.emit(spans)
 
-    def _attributes(self, timeline: Timeline, outcome: str, status: str, why: str) -> dict[str, Any]:
-        attributes: dict[str, Any] = {"kvnode.sampled_by": why}
+    def _attributes(self, timeline: Timeline, outcome: str, status: str, sampled_by: str) -> dict[str, Any]:
+        attributes: dict[str, Any] = {"kvnode.sampled_by": sampled_by}
         if timeline.peer is not None:
-            address, port = _peer(timeline.peer)
+            address, port = _parse_peer(timeline.peer)
             attributes |= {
                 "rpc.system.name": "grpc",
                 "rpc.method": method_of(timeline),
@@ -115,7 +124,7 @@ class Spans:
             attributes |= timeline.attributes
         if outcome != "OK":
             attributes["db.response.status_code"] = outcome
-            if status in BLAMED:
+            if status in SERVER_ERRORS:
                 attributes["error.type"] = outcome
         failed = self.failed_nodes()
         if failed:
@@ -135,22 +144,22 @@ class Spans:
         self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool
     ) -> ReadableSpan:
         timing = append.timing
-        whole_us = int((append.answered - append.sent) * 1e6)
+        round_trip_us = int((append.answered - append.sent) * 1e6)
         attributes = {
             "kvnode.node": peer,
             "kvnode.quorum": is_decisive,
             "kvnode.append.total_us": timing.total_us,
-            "kvnode.append.network_us": max(whole_us - timing.total_us, 0),
+            "kvnode.append.network_us": max(round_trip_us - timing.total_us, 0),
             "kvnode.append.wal_queue_us": timing.log_queue_us,
             "kvnode.append.wal_write_us": timing.log_write_us,
             "kvnode.append.fsync_us": timing.fsync_us,
         }
         return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
 
-    # ---- what is not a request ---------------------------------------------------------------------------------------
+    # ---- background work -----------------------------------------------------------------------------------
 
     def log_batch(self, write: LogWrite, requests: Sequence[SpanContext]) -> None:
-        """A group commit, linked to the requests in it that are kept."""
+        """Emit the span of a group commit, with links to the traced requests in it."""
         attributes = {"kvnode.stage": WAL_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
         links = [Link(_sampled(request)) for request in requests[:LINKS_MAX]]
         self.episode("kvnode.log_batch", write.submitted, write.done, attributes, links)
@@ -174,17 +183,19 @@ class Spans:
         parent: SpanContext | None = None,
         failed: bool = False,
     ) -> None:
-        """A trace of its own (or a part of `parent`'s), from `start` to `end` in the clock's seconds."""
-        self._compare_clocks()
+        """Emit one span from `start` to `end` on the stage clock. Without `parent`, it starts a new trace."""
+        self._update_clock_offset()
         span = child_of(_sampled(parent)) if parent else root()
         status = _ERROR if failed else _OK
         self._tracing.emit(
             [self._span(name, span, parent, start, end, attributes, status=status, links=links)]
         )
 
-    def _compare_clocks(self) -> None:
-        """The wall clock may have been set, and the other one stands still while the machine sleeps. (Between such events both
-        run alike, and spans do not jump by what reading them one after the other takes.)"""
+    def _update_clock_offset(self) -> None:
+        """Update the offset to the wall clock, which changes when the clock is set or the machine sleeps.
+
+        Small differences come from reading two clocks in sequence. They are ignored to keep spans aligned.
+        """
         offset_ns = self._wall_ns() - int(self._times.clock() * 1e9)
         if abs(offset_ns - self._offset_ns) > CLOCK_STEP_NS:
             self._offset_ns = offset_ns
@@ -217,7 +228,7 @@ class Spans:
 
 
 def _sampled(span: SpanContext) -> SpanContext:
-    """The same identity; exporters take only what says that it is sampled."""
+    """Return the span context with the sampled flag set, because exporters drop unsampled spans."""
     if span.trace_flags & TraceFlags.SAMPLED:
         return span
     flags = TraceFlags(span.trace_flags | TraceFlags.SAMPLED)
@@ -225,17 +236,17 @@ def _sampled(span: SpanContext) -> SpanContext:
 
 
 def method_of(timeline: Timeline) -> str:
-    """The RPC of a request: of "put" "kvapi.v1.KV/Put", of "cluster.Status" "kvapi.v1.Cluster/Status"."""
+    """Return a request's gRPC method name, such as "kvapi.v1.KV/Put" for the operation "put"."""
     service, _, method = timeline.operation.rpartition(".")
     return f"kvapi.v1.{service.capitalize()}/{method}" if service else f"kvapi.v1.KV/{method.capitalize()}"
 
 
 def _name(operation: str) -> str:
-    """Of what is not a call of its own: an operation of a batch, as "Put", or a shard's part of a transaction, as "prepare"."""
+    """Return the span name of a batch operation ("Put") or of a step of a transaction ("prepare")."""
     return operation.rpartition("/")[2] if "/" in operation else operation.capitalize()
 
 
-def _peer(peer: str) -> tuple[str, int]:
-    """Address and port of grpc's "ipv4:127.0.0.1:1234" or "ipv6:%5B::1%5D:1234"; port 0 where there is none."""
+def _parse_peer(peer: str) -> tuple[str, int]:
+    """Parse a gRPC peer such as "ipv6:%5B::1%5D:1234" into address and port. A missing port is 0."""
     host, _, port = peer.partition(":")[2].rpartition(":")
     return (host.replace("%5B", "").replace("%5D", ""), int(port)) if port.isdigit() else (peer, 0)

@@ -1,8 +1,9 @@
-"""The stages of one request: where its time goes, recorded always, at a few hundred nanoseconds a stage.
+"""Defines the stages of a request and the timeline that records how long each one takes.
 
-Owns the names of stages and the timeline that a request carries with it (`RequestContext.timeline`). Never decides anything,
-and never makes a span: `recorder` does, afterwards. Invariant: stages follow each other without gaps from arrival to answer, so
-they explain the whole time of a request by construction; what runs at the same time on other nodes is told beside them.
+Every request carries a timeline (`RequestContext.timeline`), at a cost of a few hundred nanoseconds per
+stage. Stages follow each other without gaps, so they always add up to the request's total duration.
+Concurrent work on other nodes is recorded separately, as parallel spans. `recorder` turns timelines into
+histograms and spans.
 """
 
 from __future__ import annotations
@@ -21,59 +22,59 @@ if TYPE_CHECKING:
     from kvnode.types import Index, Shard
 
 ADMISSION: Final = "admission"
-"""From arrival in the handler: checked, routed."""
+"""The request is validated and routed."""
 LEADER_WAIT: Final = "leader_wait"
-"""No leader is known, or it hands over."""
+"""The request waits because no leader is known or leadership is being transferred."""
 LOCK_WAIT: Final = "lock_wait"
-"""A transaction holds the key."""
+"""The request waits for a key that a transaction has locked."""
 FORWARD: Final = "forward"
-"""Another node serves it."""
+"""Another node serves the request."""
 WAL_QUEUE: Final = "wal_queue"
-"""Proposed; the log still writes an earlier batch."""
+"""The proposal waits while the WAL writes an earlier batch."""
 WAL_WRITE: Final = "wal_write"
-"""This node writes and syncs its batch."""
+"""This node writes and syncs the proposal's batch."""
 QUORUM: Final = "quorum"
-"""Durable here; followers are waited for."""
+"""The entry is durable on this node and waits for the followers."""
 APPLY: Final = "apply"
-"""Committed; being applied."""
+"""The committed entry is being applied."""
 READ_INDEX: Final = "read_index"
-"""A strong read: a majority confirms the leader, and this replica applies up to its index."""
+"""A strong read waits for a quorum to confirm the leader, and for the read index to be applied."""
 SESSION_WAIT: Final = "session_wait"
-"""The replica does not yet have what the session has seen."""
+"""The request waits for the replica to catch up with the client's session."""
 ACK_WAIT: Final = "ack_wait"
-"""Other replicas shall hold an eventual write."""
+"""An eventual write waits for acknowledgements from other replicas."""
 PREPARE: Final = "prepare"
 """The shards of a transaction vote."""
 DECIDE: Final = "decide"
-"""The anchor's log decides."""
+"""The transaction's decision is committed to the anchor shard's log."""
 SHARD_READS: Final = "shard_reads"
-"""Several shards are read."""
+"""The request reads from several shards."""
 BATCH_OPS: Final = "batch_ops"
 """The operations of a batch run."""
 BACKOFF: Final = "backoff"
-"""A transaction was aborted for another; a pause before it is tried again."""
+"""A transaction that was aborted by a conflict waits before its retry."""
 REPLY: Final = "reply"
-"""The answer is made."""
+"""The response is built."""
 
 Clock = Callable[[], float]
-"""Seconds that only grow; `time.perf_counter` of a real node."""
+"""The stage clock, in monotonic seconds. A real node uses `time.perf_counter`."""
 Attributes = Mapping[str, Any]
 
 
 class Stage(NamedTuple):
-    """One stage of a request, in the clock's seconds."""
+    """One completed stage of a request, with times in seconds on the stage clock."""
 
     name: str
     start: float
     end: float
     attributes: Attributes | LogWrite | None
-    """Of a write of the log: the batch."""
+    """The span attributes or, for `WAL_WRITE`, the batch."""
     span: SpanContext | None
-    """Its identity, where somebody else has heard of it already."""
+    """The stage's span context, if it has already been propagated to other work."""
 
 
 class ParallelSpan(NamedTuple):
-    """Something that was asked of another shard or node beside the stages."""
+    """A call to another shard or node that ran concurrently with the request's stages."""
 
     name: str
     start: float
@@ -84,22 +85,26 @@ class ParallelSpan(NamedTuple):
 
 
 class Timeline:
-    """One request, from its arrival on. Made by `Recorder.begin`, ended by `Recorder.end`."""
+    """The stages of one request. `Recorder.begin` creates it, and `Recorder.end` records it."""
 
     __slots__ = (
-        *(
-            "_attributes",
-            "_clock",
-            "_current",
-            "_pieces",
-            "_span",
-            "asides",
-            "attributes",
-            "began",
-            "consistency",
-            "ended",
-        ),
-        *("hops", "log", "operation", "parent", "peer", "shard", "span"),
+        "_attributes",
+        "_clock",
+        "_current",
+        "_span",
+        "_stages",
+        "asides",
+        "attributes",
+        "began",
+        "consistency",
+        "ended",
+        "hops",
+        "log",
+        "operation",
+        "parent",
+        "peer",
+        "shard",
+        "span",
     )
 
     def __init__(
@@ -114,105 +119,107 @@ class Timeline:
         self.operation = operation
         self.consistency = consistency
         self.span = span
+        """The request's span context. If it is None, one is created when spans are needed."""
         self.parent = parent
-        """Its identity in traces (None: that of its batch's trace, given when it is wanted), and whose child it is."""
-        self.began = self.ended = clock()
+        self.began = clock()
+        self.ended = self.began
         self._current = ADMISSION
         self._attributes: Attributes | None = None
         self._span: SpanContext | None = None
-        self._pieces: list[tuple[str, float, Attributes | LogWrite | None, SpanContext | None]] = []
+        self._stages: list[tuple[str, float, Attributes | LogWrite | None, SpanContext | None]] = []
         self.hops = 0
-        """How often other nodes have forwarded it before it came here."""
+        """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
         self.asides: list[ParallelSpan] | None = None
         self.attributes: dict[str, Any] | None = None
-        """Of its span, beside the usual ones."""
+        """Additional attributes for the request's span."""
         self.peer: str | None = None
-        """Of a request that is a call of its own: its caller, as gRPC writes it."""
+        """The caller's address in gRPC's format, or None if the request is not a call of its own."""
         self.log: tuple[Shard, Index] | None = None
-        """Where in which log it went."""
+        """The shard and log index of the request's entry."""
 
     def enter(
         self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
     ) -> None:
-        """The present stage ends now; another begins."""
-        self._pieces.append((self._current, self._clock(), self._attributes, self._span))
+        """End the current stage and begin `stage`."""
+        self._stages.append((self._current, self._clock(), self._attributes, self._span))
         self._current = stage
         self._attributes = attributes
         self._span = span
 
     def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
-        """A proposal's way through the log has ended, well or not: what was one stage since WAL_QUEUE began becomes several.
+        """Split the wait for a proposal into its WAL, quorum and apply stages, and enter `REPLY`.
 
-        It is called in that stage; the next one is REPLY.
+        Call this in the stage `WAL_QUEUE`, when the proposal has succeeded or failed.
         """
         now = self._clock()
-        began = self._pieces[-1][1] if self._pieces else self.began
+        began = self._stages[-1][1] if self._stages else self.began
         self.shard = shard
         self.log = (shard, index)
         write = times.write_of(shard, index)
         commit = times.commit_of(shard, index)
-        # (Not committed: it was given up, and now is as far as it came.)
+        # If the entry was not committed, its last stage lasts until now.
         committed = now if commit is None else min(commit.at, now)
-        pieces = self._pieces
+        stages = self._stages
         at = began
         if write is not None:
-            # (Also where the followers have committed it before: it is applied only when it is durable here.)
+            # This holds even if the followers committed the entry first, because it is applied only once it
+            # is durable on this node.
             at = min(max(write.submitted, at), now)
-            pieces.append((WAL_QUEUE, at, None, None))
+            stages.append((WAL_QUEUE, at, None, None))
             durable = min(write.done or now, now)
             if durable > at:
                 at = durable
-                pieces.append((WAL_WRITE, at, write, None))
+                stages.append((WAL_WRITE, at, write, None))
         if committed > at:
             at = committed
             waited_for = WAL_QUEUE if write is None and commit is None else QUORUM
-            pieces.append((waited_for, at, {"kvnode.quorum.node": commit.by} if commit else None, None))
+            stages.append((waited_for, at, {"kvnode.quorum.node": commit.by} if commit else None, None))
         if commit is not None:
-            pieces.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
+            stages.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
         self._current = REPLY
         self._attributes = None
         self._span = None
 
     def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
-        """The same for an eventual write that is durable here, called in WAL_QUEUE; the next stage is REPLY."""
+        """Split the wait for a durable eventual write into `WAL_QUEUE` and `WAL_WRITE`, and enter `REPLY`."""
         now = self._clock()
         self.shard = shard
         write = times.eventual_write_of(shard, sequence)
         if write is None:
             self.enter(REPLY)
             return
-        began = self._pieces[-1][1] if self._pieces else self.began
+        began = self._stages[-1][1] if self._stages else self.began
         submitted = min(max(write.submitted, began), now)
-        self._pieces.append((WAL_QUEUE, submitted, None, None))
+        self._stages.append((WAL_QUEUE, submitted, None, None))
         done = max(min(write.done or now, now), submitted)
-        self._pieces.append((WAL_WRITE, done, write, None))
+        self._stages.append((WAL_WRITE, done, write, None))
         self._current = REPLY
 
     def finish(self) -> None:
-        """The answer is there: the last stage ends."""
+        """End the last stage."""
         self.ended = self._clock()
-        self._pieces.append((self._current, self.ended, self._attributes, self._span))
+        self._stages.append((self._current, self.ended, self._attributes, self._span))
 
     def stages(self) -> Iterator[Stage]:
-        """All that have ended, in order."""
+        """Yield the completed stages in order."""
         start = self.began
-        for name, end, attributes, span in self._pieces:
+        for name, end, attributes, span in self._stages:
             yield Stage(name, start, end, attributes, span)
             start = end
 
     def sums(self) -> dict[str, float]:
-        """Stage -> seconds; a stage that came several times has their sum."""
+        """Return the total seconds spent in each stage."""
         sums: dict[str, float] = {}
         start = self.began
-        for name, end, _, _ in self._pieces:
+        for name, end, _, _ in self._stages:
             sums[name] = sums.get(name, 0.0) + end - start
             start = end
         return sums
 
     @property
     def traceparent(self) -> str:
-        """What links later work to it, if it is sampled or part of its caller's trace; else empty."""
+        """The `traceparent` that links later work to the request. Empty for an unsampled root span."""
         span = self.span or self.parent
         if span is None or (self.parent is None and not span.trace_flags & TraceFlags.SAMPLED):
             return ""
@@ -220,7 +227,7 @@ class Timeline:
 
     @contextmanager
     def aside(self, name: str, attributes: Attributes) -> Iterator[None]:
-        """What is asked meanwhile is a child of the task's current span, and the parent of whatever is sent for it."""
+        """Record the enclosed work as a parallel span, which is the parent of any calls made inside."""
         parent = current()
         if parent is None or not self.is_recorded:
             yield
@@ -237,24 +244,24 @@ class Timeline:
             self.asides.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
 
     def wait_for_key(self, key: bytes, count: int) -> None:
-        """It waits for a key for which so many others wait already."""
+        """Record that the request waits for a hot key after `count` other requests."""
         self.describe("kvnode.hot_key", key.decode(errors="replace"))
         self.describe("kvnode.hot_key.waiting", count)
 
     def describe(self, name: str, value: Any) -> None:
-        """An attribute of its span."""
+        """Set an attribute of the request's span."""
         if self.attributes is None:
             self.attributes = {}
         self.attributes[name] = value
 
     @property
     def is_recorded(self) -> bool:
-        """Whether anybody will look at it."""
+        """False if the timeline discards everything."""
         return True
 
 
 class _Untimed(Timeline):
-    """The timeline of what is not a request of its own: it takes everything and keeps nothing."""
+    """A timeline that records nothing, for internal work that is not a request."""
 
     __slots__ = ()
 
@@ -264,20 +271,19 @@ class _Untimed(Timeline):
     def enter(
         self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
     ) -> None:
-        """See `Timeline.enter`."""
+        """Do nothing."""
 
     def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
-        """See `Timeline.proposed`."""
+        """Do nothing."""
 
     def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
-        """See `Timeline.accepted`."""
+        """Do nothing."""
 
     def describe(self, name: str, value: Any) -> None:
-        """See `Timeline.describe`."""
+        """Do nothing."""
 
     @property
     def is_recorded(self) -> bool:
-        """See `Timeline.is_recorded`."""
         return False
 
 
@@ -285,8 +291,8 @@ UNTIMED: Final[Timeline] = _Untimed()
 
 
 def server_timing(timeline: Timeline) -> str:
-    """The stages in the syntax of W3C Server-Timing, durations in milliseconds: "total;dur=4.1, admission;dur=0.2"."""
-    whole = f"total;dur={(timeline.ended - timeline.began) * 1000:.3f}"
+    """Format the stages as W3C Server-Timing, in milliseconds: "total;dur=4.1, admission;dur=0.2"."""
+    total = f"total;dur={(timeline.ended - timeline.began) * 1000:.3f}"
     return ", ".join(
-        [whole, *(f"{name};dur={seconds * 1000:.3f}" for name, seconds in timeline.sums().items())]
+        [total, *(f"{name};dur={seconds * 1000:.3f}" for name, seconds in timeline.sums().items())]
     )

@@ -1,4 +1,4 @@
-"""Lines for systemd's journal: whether they go there, and what each begins with (sd-daemon(3))."""
+"""Detects output to the systemd journal, and formats its priority prefixes (sd-daemon(3))."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ import os
 from typing import IO, Any
 
 _PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
-"""The journal's, which are syslog's."""
+"""The syslog priority of each log level."""
 
 
 def is_journal(stream: IO[Any]) -> bool:
-    """Whether `stream` is the very connection to the journal that systemd made, and no pipe or file that took its place
-    (JOURNAL_STREAM, systemd.exec(5))."""
+    """Return True if `stream` is the journal connection in JOURNAL_STREAM (systemd.exec(5))."""
     try:
         status = os.fstat(stream.fileno())
-    except (OSError, ValueError):  # not a file of the operating system
+    except (OSError, ValueError):  # The stream has no file descriptor.
         return False
     return os.environ.get("JOURNAL_STREAM", "") == f"{status.st_dev}:{status.st_ino}"
 
 
 def priority(level: str) -> str:
-    """What a line for the journal begins with, as "<6>" for "info"; the journal takes it off again."""
+    """Return the journal's prefix for a log level, such as "<6>" for "info"."""
     return f"<{_PRIORITIES.get(level, _PRIORITIES['info'])}>"

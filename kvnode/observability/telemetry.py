@@ -1,4 +1,4 @@
-"""All that watches a node, made together: what the node's parts are given to tell about their work."""
+"""Bundles a node's tracing, WAL timings and request recorder for its subsystems."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from kvnode.types import NodeName, Origin
 
 
 class Telemetry:
-    """Of one node. Without arguments it watches, tells nobody, and has neither clock nor random ids: for simulations."""
+    """The instruments with which a node's subsystems report their work.
+
+    The defaults suit simulations: they export nothing, read no clock and draw no random ids. A real node
+    passes `loop.call_later` as `later`, and a function that returns Unix milliseconds as `wall_ms`.
+    """
 
     def __init__(
         self,
@@ -23,7 +27,6 @@ class Telemetry:
         later: Later | None = None,
         wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`later` is the event loop's `call_later`; `wall_ms` tells Unix milliseconds."""
         self.clock = clock
         self.wall_ms = wall_ms
         self.tracing = tracing or Tracing(

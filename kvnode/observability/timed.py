@@ -1,4 +1,4 @@
-"""Times a coroutine function as a request of its own: what a shard does for a transaction that another node coordinates."""
+"""Records an internal handler, such as a shard's step in a transaction, as a request of its own."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ T = TypeVar("T")
 def timed(
     recorder: Recorder, operation: str, consistency: int, serve: Callable[..., Awaitable[T]]
 ) -> Callable[..., Awaitable[T]]:
-    """`serve(request, deadline, timeline)` as a function of request and deadline, recorded as a child of the
-    task's span."""
+    """Wrap `serve(request, deadline, timeline)` to record each call as a child of the current span."""
 
     async def handle(request: Any, deadline: Seconds | None = None) -> T:
         timeline = recorder.begin(operation, consistency, None, current())
         try:
-            answer = await serve(request, deadline, timeline)
+            response = await serve(request, deadline, timeline)
         except BaseException as error:
             recorder.end(timeline, *outcome_of(error))
             raise
         recorder.end(timeline)
-        return answer
+        return response
 
     return handle

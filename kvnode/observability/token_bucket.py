@@ -1,4 +1,4 @@
-"""So many a second, and at most a second's worth at once."""
+"""A token bucket rate limiter."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from kvnode.types import Seconds
 
 
 class TokenBucket:
-    """Full at first."""
+    """A token bucket that starts full and holds one second's worth of tokens, or at least one."""
 
     def __init__(self) -> None:
         self._used = 0.0
         self._at = 0.0
 
     def take(self, now: Seconds, per_second: float) -> bool:
-        """Whether there is a token, which is used up then."""
+        """Take a token and return True, or return False if none is available."""
         self._used = max(0.0, self._used - (now - self._at) * per_second)
         self._at = now
         if not per_second or self._used + 1 > max(1.0, per_second):

@@ -1,9 +1,8 @@
-"""OpenTelemetry traces of this process: where spans go, and how a trace crosses the network.
+"""Samples and exports OpenTelemetry traces, and propagates W3C Trace Context in gRPC metadata.
 
-Owns the way of spans that have ended (`spans` makes them) and W3C Trace Context in gRPC metadata. Never makes a request wait:
-spans leave in batches from a thread of their own, and are dropped when that cannot keep up. Invariants: who began a trace
-decides whether it is sampled, everybody else follows; a request that is not sampled still carries its trace id, so that logs of
-all nodes can be joined.
+Exporting never blocks a request: a background thread sends spans in batches, and drops them if it cannot keep
+up. The originator of a trace decides whether it is sampled. An unsampled request still carries its trace id,
+so that the logs of all nodes can be correlated.
 """
 
 from __future__ import annotations
@@ -38,23 +37,24 @@ TRACESTATE = "tracestate"
 
 _TRACEPARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
 _TRACESTATE_LENGTH_MAX = 512
-"""So much should be handed on (W3C Trace Context, section 3.3.1.5); more is as if absent, for every span would carry it."""
+"""The length to propagate (W3C Trace Context, 3.3.1.5). Every span carries it, so more is ignored."""
 _FLAG_RANDOM = 0x02
 _FLAGS_KNOWN = TraceFlags.SAMPLED | _FLAG_RANDOM
-"""W3C Trace Context level 2; other bits are not handed on."""
+"""The flags of W3C Trace Context Level 2. Other bits are not propagated."""
 _FLAGS = tuple(TraceFlags(bits) for bits in range(_FLAGS_KNOWN + 1))
 SAMPLED = _FLAGS[_FLAG_RANDOM | TraceFlags.SAMPLED]
 NOT_SAMPLED = _FLAGS[_FLAG_RANDOM]
 SPANS_KEPT = 4_096
-"""In memory: the latest. Some four hundred requests."""
+"""The number of recent spans kept in memory, enough for about 400 requests."""
 SPANS_PER_LINE = 256
 _EXPORT_DELAY_MS = 1_000
-_IDS = random.Random()  # They must differ between nodes; nothing is decided by them.
+# Not seeded, because ids must differ between nodes. No protocol decision depends on them.
+_IDS = random.Random()
 SHUTDOWN_MAX: Seconds = 5.0
 
 
 class Tracing:
-    """Where this process's spans go, and which traces that begin here are sampled."""
+    """Makes the sampling decision for new traces, and exports the spans of this process."""
 
     version = __version__
 
@@ -66,17 +66,17 @@ class Tracing:
         exporters: Iterable[SpanExporter] = (),
         silent: bool = False,
     ) -> None:
-        """Spans go where `settings` say, and to `exporters` (of tests). Raises OSError if its file cannot be opened."""
+        """Export to the targets in `settings` and to `exporters`. Raises `OSError` for an unusable file."""
         self.settings = settings
         self.is_silent = silent
         host, _, port = address.rpartition(":")
         self.server: dict[str, AttributeValue] = (
             {"server.address": host.strip("[]"), "server.port": int(port)} if port else {}
         )
-        """Of every call's span."""
+        """The server attributes for the span of every call."""
         identity = {"service.name": "kvnode", "service.instance.id": node, "service.version": __version__}
         self.resource = Resource.create(identity)
-        self._allowance = TokenBucket()
+        self._rate_limit = TokenBucket()
         self._latest: deque[ReadableSpan] = deque(maxlen=SPANS_KEPT)
         self._processors = [
             BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_DELAY_MS)
@@ -84,31 +84,31 @@ class Tracing:
         ]
 
     def begin(self) -> SpanContext | None:
-        """The first span of a trace that begins here: sampled, for the share that is. None where nobody traces anything."""
+        """Return the root span context of a new trace, sampled or not. Return None if tracing is off."""
         if self.is_silent:
             return None
-        return root(SAMPLED if self._samples() else NOT_SAMPLED)
+        return root(SAMPLED if self._should_sample() else NOT_SAMPLED)
 
     def begin_sampled(self) -> SpanContext | None:
-        """The same, only if it is sampled."""
-        return None if self.is_silent or not self._samples() else root(SAMPLED)
+        """Return the root span context of a new trace if it is sampled, or else None."""
+        return None if self.is_silent or not self._should_sample() else root(SAMPLED)
 
-    def _samples(self) -> bool:
+    def _should_sample(self) -> bool:
         ratio = self.settings.sample_ratio
         return _IDS.random() < ratio and (
             ratio == 1
-            or self._allowance.take(time.monotonic(), ratio * self.settings.head_sample_base_rate_max)
+            or self._rate_limit.take(time.monotonic(), ratio * self.settings.head_sample_base_rate_max)
         )
 
     def emit(self, spans: Iterable[ReadableSpan]) -> None:
-        """Spans that have ended: kept in memory for a while, and handed to the exporters."""
+        """Keep completed spans in memory, and pass them to the exporters."""
         for span in spans:
             self._latest.append(span)
             for processor in self._processors:
                 processor.on_end(span)
 
     def latest(self, trace_id: int = 0, spans_max: int = 0) -> list[str]:
-        """The latest spans, or those of one trace, as OTLP JSON lines; at most so many spans, 0: all that are kept."""
+        """Return recent spans as OTLP JSON lines. A `trace_id` or `spans_max` of 0 means no restriction."""
         found = [
             span
             for span in list(self._latest)
@@ -118,8 +118,9 @@ class Tracing:
         return [as_line(wanted[at : at + SPANS_PER_LINE]) for at in range(0, len(wanted), SPANS_PER_LINE)]
 
     def shutdown(self, within: Seconds = SHUTDOWN_MAX) -> None:
-        """Export what is waiting, for at most so long, and stop. Blocks: call it from a thread, or after the loop."""
-        # (The SDK's own bound is one of each attempt to export: with a collector that does not answer they add up to a minute.)
+        """Export the queued spans and stop. This blocks for up to `within` seconds."""
+        # The SDK's timeout applies to each export attempt. With an unresponsive collector, the attempts add
+        # up to a minute.
         threads = [threading.Thread(target=processor.shutdown, daemon=True) for processor in self._processors]
         for thread in threads:
             thread.start()
@@ -138,7 +139,7 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
         except OSError as error:
             raise cannot_write_spans(settings.file, error) from error
     if settings.otlp_endpoint:
-        # Imported here: it costs 50 ms and 10 MB, which only those pay who use it.
+        # This import costs 50 ms and 10 MB, so it happens only when needed.
         from opentelemetry.exporter.otlp.proto.grpc.trace_exporter import OTLPSpanExporter
 
         endpoint = settings.otlp_endpoint
@@ -150,7 +151,7 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
 
 
 def inject(context: Context | None = None) -> list[tuple[str, str]]:
-    """Metadata that carries the trace of `context` (by default the current one) elsewhere; empty when there is none."""
+    """Return the metadata that propagates the trace of `context`, or of the current context, if any."""
     span_context = trace.get_current_span(context).get_span_context()
     return metadata_of(span_context) if span_context.is_valid else []
 
@@ -176,7 +177,7 @@ def span_context_of(parent: object, state: object = None) -> SpanContext | None:
 
 
 def metadata_of(span_context: SpanContext) -> list[tuple[str, str]]:
-    """W3C metadata of a valid span context."""
+    """Return the W3C metadata for a valid span context."""
     parent = (TRACEPARENT, traceparent_of(span_context))
     return (
         [parent, (TRACESTATE, span_context.trace_state.to_header())] if span_context.trace_state else [parent]
@@ -184,29 +185,29 @@ def metadata_of(span_context: SpanContext) -> list[tuple[str, str]]:
 
 
 def traceparent_of(span_context: SpanContext) -> str:
-    """The `traceparent` of a valid span context."""
+    """Return the `traceparent` value for a valid span context."""
     flags = span_context.trace_flags & _FLAGS_KNOWN
     return f"00-{span_context.trace_id:032x}-{span_context.span_id:016x}-{flags:02x}"
 
 
 def current() -> SpanContext | None:
-    """The span context that this task works for; None when there is none."""
+    """Return the current task's span context, or None."""
     span_context = trace.get_current_span().get_span_context()
     return span_context if span_context.is_valid else None
 
 
 def context_of(span_context: SpanContext) -> Context:
-    """An OpenTelemetry context in which `span_context` is current."""
+    """Return an OpenTelemetry context in which `span_context` is current."""
     return trace.set_span_in_context(NonRecordingSpan(span_context), Context())
 
 
 def root(flags: TraceFlags = SAMPLED) -> SpanContext:
-    """A new identity in a trace of its own."""
+    """Return the span context for the root of a new trace."""
     return SpanContext(_IDS.getrandbits(128) or 1, _IDS.getrandbits(64) or 1, False, flags)
 
 
 def child_of(parent: SpanContext) -> SpanContext:
-    """A new identity in the trace of `parent`, and as sampled as that is."""
+    """Return a new span context with the trace id, flags and trace state of `parent`."""
     return SpanContext(
         parent.trace_id, _IDS.getrandbits(64) or 1, False, parent.trace_flags, parent.trace_state or None
     )

@@ -1,8 +1,8 @@
-"""When the shards' logs did what: writes and syncs, commits, applies, and followers' answers, of the latest moments.
+"""Remembers when recent log entries were written, replicated, committed and applied.
 
-Owns a short memory that turns (shard, index) into the times of an entry's way. The driver and the peers' links tell it what
-happens, once for each batch and not for each request; requests ask it when they have ended (`Timeline.proposed`). Never decides
-anything: a moment that is forgotten only makes a timeline coarser. Invariant: of each kind and shard the indexes grow.
+The driver and the peer clients report these events once per batch, not once per request. When a request
+completes, `Timeline.proposed` looks up its entry by shard and index. Only recent events are kept, and a
+missing event merely makes a timeline coarser.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from kvnode.observability.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 
 MOMENTS_KEPT: Final = 256
-"""Of each kind and shard. A request asks about its entry at most some milliseconds after it was applied."""
+"""The events kept per kind and shard. A request looks up its entry within milliseconds of the apply."""
 
 
 class LogWrite:
-    """One batch of the log: a group commit."""
+    """The timings of one WAL batch (a group commit)."""
 
     __slots__ = ("began", "done", "fsync_s", "number", "records", "submitted", "write_s")
 
@@ -29,15 +29,16 @@ class LogWrite:
         self.records = records
         self.submitted = submitted
         self.began = 0.0
-        """When the log's thread took it up; 0: not yet."""
-        self.write_s = self.fsync_s = 0.0
-        """The whole write on the log's thread, and the sync in it."""
+        """The time when the WAL thread started the write, or 0 if it has not started."""
+        self.write_s = 0.0
+        """The duration of the write on the WAL thread, including the fsync."""
+        self.fsync_s = 0.0
         self.done = 0.0
-        """When the event loop heard that it is durable; 0: not yet."""
+        """The time when the event loop learned that the batch is durable, or 0 until then."""
 
 
 class IndexTimestamp:
-    """Something reached an index; `by`: whose word completed the quorum."""
+    """The time when an index was committed or applied. For a commit, `by` completed the quorum."""
 
     def __init__(self, index: Index, at: float, by: NodeName = "") -> None:
         self.index = index
@@ -46,7 +47,7 @@ class IndexTimestamp:
 
 
 class FollowerAppend:
-    """A follower holds everything up to an index."""
+    """The timings of an append with which a follower acknowledged all entries up to an index."""
 
     def __init__(
         self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming
@@ -57,82 +58,84 @@ class FollowerAppend:
         self.timing = timing
 
 
-class _Memory:
-    """Growing numbers, each with what belongs to it; the oldest are forgotten."""
+class _Ring:
+    """A ring buffer of values keyed by increasing numbers, which evicts the oldest."""
 
-    __slots__ = ("_count", "_kept", "_numbers")
+    __slots__ = ("_count", "_numbers", "_values")
 
     def __init__(self) -> None:
         self._numbers = [0] * MOMENTS_KEPT
-        self._kept: list[object] = [None] * MOMENTS_KEPT
+        self._values: list[object] = [None] * MOMENTS_KEPT
         self._count = 0
-        """How many were put into these two rings."""
+        """The number of values added since the last reset."""
 
-    def add(self, number: int, what: object, *, again: bool = False) -> None:
-        """`again`: said about the last number once more, it replaces what was said first."""
+    def add(self, number: int, value: object, *, replace: bool = False) -> None:
+        """Append a value. If `number` repeats the last key, the old value stays unless `replace` is set."""
         last = (self._count - 1) % MOMENTS_KEPT
         if number == self._numbers[last]:
-            if again:
-                self._kept[last] = what
+            if replace:
+                self._values[last] = value
             return
         if number < self._numbers[last]:
-            # A new leader's log may be shorter than the old one's: what was remembered is another history.
+            # A new leader's log may be shorter than the old one's, which invalidates the stored values.
             self._count = 0
         self._numbers[self._count % MOMENTS_KEPT] = number
-        self._kept[self._count % MOMENTS_KEPT] = what
+        self._values[self._count % MOMENTS_KEPT] = value
         self._count += 1
 
     def covering(self, number: int) -> object | None:
-        """What belongs to the least number that is not below `number`; None if that may be forgotten, or is still to come."""
+        """Return the value of the smallest key at or above `number`, or None if it is evicted or missing."""
         found = None
         for at in range(self._count - 1, max(self._count - MOMENTS_KEPT, 0) - 1, -1):
             if self._numbers[at % MOMENTS_KEPT] < number:
                 return found
-            found = self._kept[at % MOMENTS_KEPT]
-        # (The first one kept may cover it, or one that is forgotten.)
+            found = self._values[at % MOMENTS_KEPT]
+        # Once the ring is full, the covering key may be one that was evicted.
         return found if self._count < MOMENTS_KEPT else None
 
 
 class WalTimings:
-    """Of one node."""
+    """The recent timings of a node's WAL and Raft logs, and statistics of its WAL writes."""
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.process = ""
-        """Node and incarnation, as "n1/3"."""
+        """The node's name and incarnation, such as "n1/3"."""
         self._submitted = 0
-        self._writes: dict[Shard, _Memory] = {}
-        self._eventual_writes: dict[Shard, _Memory] = {}
-        self._commits: dict[Shard, _Memory] = {}
+        self._writes: dict[Shard, _Ring] = {}
+        self._eventual_writes: dict[Shard, _Ring] = {}
+        self._commits: dict[Shard, _Ring] = {}
         self._committed: dict[Shard, Index] = {}
-        self._applies: dict[Shard, _Memory] = {}
-        self._appends: dict[tuple[Shard, NodeName], _Memory] = {}
-        self.writes = self.records = 0
-        """Batches, and the records in them, that are durable."""
+        self._applies: dict[Shard, _Ring] = {}
+        self._appends: dict[tuple[Shard, NodeName], _Ring] = {}
+        self.writes = 0
+        """The number of durable batches."""
+        self.records = 0
+        """The number of records in those batches."""
         self.write_durations = Histogram()
         self.fsync_durations = Histogram()
         self.batch_sizes = Histogram()
-        """Of batches: microseconds, microseconds, records."""
+        """The records per batch. The other two histograms are in microseconds."""
 
     def batch_id(self, write: LogWrite) -> str:
-        """The name of a batch, unique in a cluster: "node/incarnation/number"."""
+        """Return a batch id that is unique in the cluster: "node/incarnation/number"."""
         return f"{self.process}/{write.number}"
 
-    # ---- what the driver and the links say ---------------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------------------------
 
     def on_submit(self, records: int, ends: list[tuple[Shard, Index, int]]) -> LogWrite:
-        """A batch goes to the log; `ends`: of each shard in it the last index, and the last of this node's eventual writes."""
+        """Record a submitted batch. `ends` has each shard's last index and last local eventual sequence."""
         self._submitted += 1
         write = LogWrite(self._submitted, records, self.clock())
         for shard, index, sequence in ends:
             if index:
-                _of(self._writes, shard).add(index, write, again=True)
+                _ring_for(self._writes, shard).add(index, write, replace=True)
             if sequence:
-                _of(self._eventual_writes, shard).add(sequence, write, again=True)
+                _ring_for(self._eventual_writes, shard).add(sequence, write, replace=True)
         return write
 
     def on_written(self, write: LogWrite) -> None:
-        """It is durable."""
+        """Record that a batch is durable."""
         write.done = self.clock()
         self.writes += 1
         self.records += write.records
@@ -141,63 +144,63 @@ class WalTimings:
         self.batch_sizes.record(write.records)
 
     def on_commit(self, shard: Shard, index: Index, by: NodeName) -> None:
-        """The commit index may have grown; `by`: the node whose word was the last one needed."""
+        """Record the commit index if it has advanced. `by` is the node that completed the quorum."""
         known = self._committed.get(shard, 0)
         if index > known:
             self._committed[shard] = index
-            _of(self._commits, shard).add(index, IndexTimestamp(index, self.clock(), by))
+            _ring_for(self._commits, shard).add(index, IndexTimestamp(index, self.clock(), by))
 
     def on_apply(self, shard: Shard, index: Index) -> None:
-        """Everything up to `index` is applied."""
-        _of(self._applies, shard).add(index, IndexTimestamp(index, self.clock()))
+        """Record that all entries up to `index` are applied."""
+        _ring_for(self._applies, shard).add(index, IndexTimestamp(index, self.clock()))
 
     def on_append(
         self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming
     ) -> None:
-        """A follower says that it holds everything up to `index`."""
-        memory = self._appends.get((shard, peer))
-        if memory is None:
-            memory = self._appends[shard, peer] = _Memory()
-        memory.add(index, FollowerAppend(index, sent, self.clock(), timing))
+        """Record that a follower has acknowledged all entries up to `index`."""
+        ring = self._appends.get((shard, peer))
+        if ring is None:
+            ring = self._appends[shard, peer] = _Ring()
+        ring.add(index, FollowerAppend(index, sent, self.clock(), timing))
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the appends of removed members."""
-        self._appends = {key: memory for key, memory in self._appends.items() if key[1] in peers}
+        self._appends = {key: ring for key, ring in self._appends.items() if key[1] in peers}
 
-    # ---- what requests ask -------------------------------------------------------------------------------------------
+    # ---- lookups -------------------------------------------------------------------------------------------
 
     def write_of(self, shard: Shard, index: Index) -> LogWrite | None:
-        """The batch that an entry went to the log with."""
+        """Return the WAL batch that contained an entry, if known."""
         found = self._writes[shard].covering(index) if shard in self._writes else None
         return found if isinstance(found, LogWrite) else None
 
     def eventual_write_of(self, shard: Shard, sequence: int) -> LogWrite | None:
-        """The batch that an eventual write of this node went to the log with."""
+        """Return the WAL batch that contained one of this node's eventual writes, if known."""
         found = self._eventual_writes[shard].covering(sequence) if shard in self._eventual_writes else None
         return found if isinstance(found, LogWrite) else None
 
     def commit_of(self, shard: Shard, index: Index) -> IndexTimestamp | None:
-        """When an entry was committed, and by whom; None while it is not, as far as is remembered."""
+        """Return the commit of an entry, or None if it is uncommitted or no longer known."""
         found = self._commits[shard].covering(index) if shard in self._commits else None
         return found if isinstance(found, IndexTimestamp) else None
 
     def applied_at(self, shard: Shard, index: Index) -> float | None:
-        """When an entry was applied here."""
+        """Return the time when an entry was applied on this node, if known."""
         found = self._applies[shard].covering(index) if shard in self._applies else None
         return found.at if isinstance(found, IndexTimestamp) else None
 
     def appends_of(self, shard: Shard, index: Index) -> dict[NodeName, FollowerAppend]:
-        """What is known of followers' appends of an entry, by node."""
+        """Return the known appends of an entry, by follower."""
         found = {}
-        for (of, peer), memory in self._appends.items():
-            append = memory.covering(index) if of == shard else None
+        for (ring_shard, peer), ring in self._appends.items():
+            append = ring.covering(index) if ring_shard == shard else None
             if isinstance(append, FollowerAppend):
                 found[peer] = append
         return found
 
 
-def _of(memories: dict[Shard, _Memory], shard: Shard) -> _Memory:
-    memory = memories.get(shard)
-    if memory is None:
-        memory = memories[shard] = _Memory()
-    return memory
+def _ring_for(rings: dict[Shard, _Ring], shard: Shard) -> _Ring:
+    ring = rings.get(shard)
+    if ring is None:
+        ring = rings[shard] = _Ring()
+    return ring

@@ -1,1 +1,1 @@
-"""A node as a program: its command line, its life under a service manager, and what its exit code means."""
+"""The `kvnode` program: its command line, process lifecycle, systemd integration and exit codes."""

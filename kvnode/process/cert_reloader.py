@@ -1,4 +1,4 @@
-"""Keeps a process's certificates those of its files and settings. What does not fit together changes nothing."""
+"""Reloads the node's TLS certificates when their files or settings change. Invalid files are not applied."""
 
 from __future__ import annotations
 
@@ -22,78 +22,83 @@ if TYPE_CHECKING:
 
 logger = structlog.get_logger(__name__)
 
-LOOK_INTERVAL: Seconds = 1.0
+POLL_INTERVAL: Seconds = 1.0
 
 
 class CertificateReloader:
-    """Gives the guard its TLS."""
+    """Loads the TLS configuration into the authenticator and keeps it up to date."""
 
-    def __init__(self, config: Config, guard: Authenticator, on_change: Callable[[], None]) -> None:
-        """Raises `ConfigError`."""
+    def __init__(self, config: Config, authenticator: Authenticator, on_change: Callable[[], None]) -> None:
+        """Load the configured certificates. Raises `ConfigError`."""
         self._config = config
-        self._guard = guard
+        self._authenticator = authenticator
         self._on_change = on_change
-        guard.configure(config.security, load_tls(config))
+        authenticator.configure(config.security, load_tls(config))
         self._logged_urgency = Urgency.OK
         self.can_change = config.node.transport == "kvwire"
-        """grpcio's asyncio server keeps what it was started with."""
+        """False with grpcio, whose asyncio server cannot change its certificates while it runs."""
 
     @property
     def for_peers(self) -> Credentials:
-        """With which this node calls others."""
-        tls = self._guard.tls
-        return PLAIN if tls is None or self._guard.settings.tls_mode == "allow" else tls.for_peers
+        """The credentials with which this node calls its peers."""
+        tls = self._authenticator.tls
+        return PLAIN if tls is None or self._authenticator.settings.tls_mode == "allow" else tls.for_peers
 
     def configure(self, config: Config) -> None:
-        """Takes `security`, and the files that it names. Raises `ConfigError`."""
-        self._take(config, load_tls(config))
+        """Apply the `security` settings and load the files that they name. Raises `ConfigError`."""
+        self._install(config, load_tls(config))
 
-    def _take(self, config: Config, tls: Tls | None) -> None:
-        before = self._guard.tls
-        if before and tls and (why := before.why_foreign(tls.path[0])):
-            advice = "give all nodes and clients the new authority or trust domain first (docs/security.md)"
+    def _install(self, config: Config, tls: Tls | None) -> None:
+        previous = self._authenticator.tls
+        if previous and tls and (reason := previous.why_foreign(tls.path[0])):
+            advice = "give all nodes and clients the new CA or trust domain first (docs/security.md)"
             logger.warning(
-                "peers with this node's previous files will refuse its new certificate",
-                why=why,
+                "peers that still use the previous CA or trust domain will reject the new certificate",
+                reason=reason,
                 advice=advice,
             )
         self._config = config
-        self._guard.configure(config.security, tls)
+        self._authenticator.configure(config.security, tls)
         self._on_change()
 
     async def follow_files(self) -> None:
-        """For ever. Trouble is told when it lasts: files are replaced one after the other."""
-        before = told = ""
+        """Poll the certificate files and reload them when they change, until cancelled.
+
+        An error is logged only if it occurs twice in a row, because files are replaced one at a time.
+        """
+        previous_error = ""
+        logged_error = ""
         while True:
-            await asyncio.sleep(LOOK_INTERVAL)
-            trouble = await self._look()
-            if trouble == before != told:
-                if told := trouble:
-                    logger.error("certificates not reloaded: those before stay in use", why=trouble)
-            before = trouble
+            await asyncio.sleep(POLL_INTERVAL)
+            error = await self._reload_if_changed()
+            if error == previous_error != logged_error:
+                if logged_error := error:
+                    logger.error("cannot reload certificates; the previous ones stay in use", reason=error)
+            previous_error = error
             self.log_expiry(time.time())
 
     def log_expiry(self, now: float) -> None:
-        """Log once when the node's certificate or an issuer becomes due, and once more when that becomes critical."""
-        tls = self._guard.tls
+        """Log once when a certificate in the node's chain nears expiry, and again when that is critical."""
+        tls = self._authenticator.tls
         urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, "")
         if urgency > self._logged_urgency:
             log = logger.error if urgency is Urgency.CRITICAL else logger.warning
-            log("a certificate is near its end", why=warning)
+            log("certificate expires soon", reason=warning)
         self._logged_urgency = urgency
 
-    async def _look(self) -> str:
+    async def _reload_if_changed(self) -> str:
+        """Reload the certificates if their files have changed. Return an error message, or "" on success."""
         config = self._config
-        tls = self._guard.tls
+        tls = self._authenticator.tls
         try:
             if tls is None or await asyncio.to_thread(tls.credentials.renewed) is tls.credentials:
                 return ""
-            following = await asyncio.to_thread(load_tls, config)
+            new_tls = await asyncio.to_thread(load_tls, config)
         except (InvalidArgument, ConfigError) as error:
             return str(error)
         if not self.can_change:
-            return "with node.transport grpcio that takes a restart"
-        if self._guard.tls is tls:
-            self._take(config, following)
+            return "with node.transport = grpcio, new certificates require a restart"
+        if self._authenticator.tls is tls:
+            self._install(config, new_tls)
             logger.info("certificates reloaded")
         return ""

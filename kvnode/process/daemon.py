@@ -1,8 +1,9 @@
-"""A node as a real process: threads, files, sockets, signals and the service manager around `kvnode.node`.
+"""Runs a node as an operating system process, with real threads, files, sockets and signals.
 
-SIGTERM and SIGINT stop it gracefully: health says NOT_SERVING, leaderships are handed over, streams end, calls in flight are
-answered, spans and log are flushed; exit code 0. SIGHUP reloads the configuration. A fatal error ends the process at once:
-nothing may be acknowledged after it. Exit codes are `kvnode.process.exit_codes`'.
+SIGTERM and SIGINT cause a graceful shutdown with exit code 0: the health service reports NOT_SERVING,
+leadership is transferred, streams are closed, calls in flight complete, and the WAL and spans are flushed.
+SIGHUP reloads the configuration. A fatal error ends the process immediately, because nothing may be
+acknowledged after it. `kvnode.process.exit_codes` defines the exit codes.
 """
 
 from __future__ import annotations
@@ -66,43 +67,50 @@ from kvnode.types import Seconds
 logger = structlog.get_logger(__name__)
 
 STOP_MAX: Seconds = 4.5
-"""From the signal to the last step of the stop; what is not done then is left to the next start. The phases and their bounds:
-leaving the cluster 2 s (`peer.leadership_transfer`), calls in flight 1 s and their connections 0.5 s, log and flush what is left."""
+"""The time limit of a graceful shutdown. Unfinished work is left to the next start.
+
+Leadership transfer may take 2 s, calls in flight 1 s, and closing their connections 0.5 s. The WAL and the
+final flush get the remaining time.
+"""
 STOP_GRACE: Seconds = 1.0
-"""How long calls in flight may take once the server stops."""
-RESERVE: Seconds = 0.1
-"""Between the last bound of a step and that of the whole."""
+"""How long calls in flight may continue after the server begins to stop."""
+STOP_MARGIN: Seconds = 0.1
+"""The margin between the deadline of the last shutdown step and `STOP_MAX`."""
 SPANS_MAX: Seconds = 0.3
-"""How long the last spans may take to leave; a collector that does not answer must not keep the process."""
-GREETING_MAX: Seconds = 0.5
-"""How long the start waits for peers that do not answer."""
+"""The time limit for exporting the last spans. An unresponsive collector must not delay the exit."""
+FIRST_HEARTBEAT_TIMEOUT: Seconds = 0.5
+"""How long the start waits for the first heartbeat exchange with each peer."""
 HEALTH_INTERVAL: Seconds = 0.5
 ALLOCATIONS_PER_COLLECTION = 100_000
-"""With Python's default of 700, the garbage collector scans the requests in flight hundreds of times a second, which takes a
-quarter of a busy event loop's time. `kvnode.process.gc_timer` adds full collections by time."""
+"""The threshold of Python's garbage collector.
+
+With the default of 700, it scans the requests in flight hundreds of times a second, which takes a quarter of
+a busy event loop's time. `kvnode.process.gc_timer` adds periodic full collections.
+"""
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
-"""The log and store threads must not hold the interpreter for long while the event loop has work."""
+"""Keeps the WAL and store threads from holding the GIL for long while the event loop has work."""
 
 LoadConfig = Callable[[], Config]
 
 
 def run_node(config: Config, load: LoadConfig) -> None:
-    """Runs a node until SIGTERM or SIGINT, and exits; from the main thread.
+    """Run a node until SIGTERM or SIGINT, then exit the process. Call this from the main thread.
 
-    `load` reads the configuration again, for SIGHUP; it raises ConfigError where that cannot be used.
+    Args:
+        config: The initial configuration.
+        load: Reads the configuration again on SIGHUP, and raises `ConfigError` if it is invalid.
     """
     configure_logging(config.log, node=config.node.name)
-    if (
-        not _has_terminal()
-    ):  # Until a reload is possible there is nothing to reload; by default SIGHUP ends a process.
+    if not _has_terminal():
+        # SIGHUP would end the process by default. Ignore it until the node can reload.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    if (
-        os.getpid() == 1
-    ):  # Of a container: what runs there beside the node, and loses its parent, is left to process 1.
+    if os.getpid() == 1:
+        # Process 1 of a container inherits orphaned processes. Let the kernel reap them.
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         code = runner.run(_run(config, load))
-        # Not by way of the interpreter's end: it waits for every thread, and one may hang with a disk or a name server.
+        # Skip the interpreter's shutdown. It joins all threads, and one may be stuck on a disk or a DNS
+        # lookup.
         sys.stdout.flush()
         os._exit(code)
 
@@ -112,26 +120,25 @@ async def _run(config: Config, load: LoadConfig) -> int:
 
 
 class Process:
-    """One node's process, from its start to its exit code."""
+    """Starts, runs and stops a node. It must be created inside the running event loop."""
 
-    def __init__(self, config: Config, load: LoadConfig, manager: SystemdNotifier) -> None:
-        """Within the running event loop."""
+    def __init__(self, config: Config, load: LoadConfig, notifier: SystemdNotifier) -> None:
         self._config = config
         self._load = load
-        self._manager = manager
+        self._notifier = notifier
         self._loop = asyncio.get_running_loop()
-        self._over: asyncio.Future[int] = self._loop.create_future()
+        self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._fatal: asyncio.Future[BaseException] = self._loop.create_future()
         self._metrics: MetricsServer | None = None
-        self._note = ""
-        """What the status says beside the node's state."""
+        self._status_suffix = ""
+        """A suffix for the systemd status line that describes the last reload."""
         self._is_warned = False
-        self._guard = Authenticator(config.security, Audit(self._loop))
+        self._authenticator = Authenticator(config.security, Audit(self._loop))
         self._tasks = BackgroundTasks(self._loop, self._on_fatal)
-        self._port: Listener | None = None
+        self._listener: Listener | None = None
 
     async def run(self) -> int:
-        """Starts, serves, stops; answers the exit code."""
+        """Run the node until it stops, and return the exit code."""
         try:
             await self._start()
         except ConfigError as error:
@@ -140,77 +147,85 @@ class Process:
         except (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError) as error:
             logger.critical("cannot start", error=cannot_start(error))
             return exit_code(error)
-        code = await self._over
+        code = await self._exit_code
         self._health.cancel()
         await self._tasks.stop()
         return code or await self._stop()
 
     def _end(self, code: int) -> None:
-        if not self._over.done():
-            self._over.set_result(code)
+        if not self._exit_code.done():
+            self._exit_code.set_result(code)
 
     def _on_fatal(self, error: BaseException) -> None:
         if not self._fatal.done():
             self._fatal.set_result(error)
         logger.critical(
-            "fatal: the node stops, nothing is acknowledged any more", error=repr(error), exc_info=error
+            "fatal error; the node stops and acknowledges no more requests", error=repr(error), exc_info=error
         )
         self._end(exit_code(error))
 
-    # ---- start ------------------------------------------------------------------------------------------------------
+    # ---- startup -------------------------------------------------------------------------------------------
 
     async def _start(self) -> None:
-        """Until the log is replayed and the port is bound. Raises what makes that impossible."""
+        """Replay the WAL, bind the port and start serving."""
         config = self._config
         loop = self._loop
         sys.setswitchinterval(THREAD_SWITCH_INTERVAL)
-        # Frozen objects are never collected, so this comes before the replicas exist: they may move to another node.
+        # Frozen objects are never collected. Freeze before the replicas exist, because a replica that moves
+        # to another node must be freed.
         gc.collect()
         gc.freeze()
-        self._certificates = CertificateReloader(config, self._guard, self._on_certificates)
-        env = self._open()
+        self._certificates = CertificateReloader(config, self._authenticator, self._on_certificates)
+        env = self._open_environment()
         self._tasks.start(self._certificates.follow_files(), "certificates")
         injector = self._make_injector(env) if config.faults.enabled else None
         node = await self._make_node(injector.env if injector else env)
         self._node: Node = node
         if member_with(node.map, node.core.identity.uid) is None:
             raise UnusableDirectory(
-                f"{config.node.name} is no member of {config.cluster.id} any more: it was removed. Delete "
-                f"{config.node.data_dir}; to join again, start with an empty one, and: kvctl node add "
-                f"{config.node.name}={config.node.advertise}"
+                f"{config.node.name} was removed from cluster {config.cluster.id}. "
+                f"Delete {config.node.data_dir}. To rejoin, start with an empty data directory and run: "
+                f"kvctl node add {config.node.name}={config.node.advertise}"
             )
         node.add_map_listener(self._on_map)
-        listener = self._new_port()
-        metrics = self._measure(listener)
+        listener = self._new_listener()
+        metrics = self._build_metrics(listener)
         self._server = Server(
             listener,
             node,
             PeerService(injector.endpoint(node.peer_handler) if injector else node.peer_handler),
-            self._guard,
+            self._authenticator,
             metrics,
             FaultService(injector) if injector else None,
         )
-        shown = self._serve_metrics(metrics)
-        # From here on others count on this node, so that it leaves in order; before that `__main__` ends the process at once.
+        log_fields = self._serve_metrics(metrics)
+        # From now on peers rely on this node, so a signal must cause a graceful shutdown. Until now, the
+        # handler in `__main__` has exited immediately.
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
         node.start()
         port = await self._server.port.start()
-        self._tasks.start(self._learn_rules(), "rules")
-        # Who is told that this node is ready may stop the next one at once: its peers must know by then that it catches up.
-        await node.peers.heartbeats.wait_heard(loop.time() + GREETING_MAX)
+        self._tasks.start(self._fetch_access_rules(), "rules")
+        # A rolling restart may stop the next node as soon as this one is ready, so the peers must already
+        # know that this node is catching up.
+        await node.peers.heartbeats.wait_heard(loop.time() + FIRST_HEARTBEAT_TIMEOUT)
         self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
         self._tasks.start(collect_periodically(), "garbage collection")
         logger.info(
-            "serving", listen=config.node.listen, port=port, **shown, version=__version__, pid=os.getpid()
+            "serving",
+            listen=config.node.listen,
+            port=port,
+            **log_fields,
+            version=__version__,
+            pid=os.getpid(),
         )
         self._health = loop.create_task(self._report_leadership(), name="health")
-        self._supervision = Supervision(
-            self._manager, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
+        self._watchdog = Supervision(
+            self._notifier, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
         )
-        self._supervision.start()
+        self._watchdog.start()
 
     def _make_injector(self, env: Environment) -> Injector:
         """Return the fault injector. It wraps the node's environment, so it is created before the node."""
@@ -222,7 +237,7 @@ class Process:
         )
 
     async def _make_node(self, env: Environment) -> Node:
-        """The node; one with an empty data directory belongs to a cluster first."""
+        """Create the node. If its data directory is empty, bootstrap or join a cluster first."""
         try:
             return Node(self._config, env)
         except NoCluster as new:
@@ -232,56 +247,64 @@ class Process:
         return node
 
     async def _join(self, env: Environment, uid: str) -> ClusterMap:
-        """Founds the cluster with the others, or waits until it takes this node in."""
+        """Bootstrap a new cluster or wait to join an existing one. Return the cluster map."""
         config = self._config
         if len(config.cluster.members) == 1:
-            return found_alone(config, uid, _new_history())
-        newcomer = Bootstrapper(config, uid, env.transport, self._loop, _new_history, self._say_waiting)
-        room = BootstrapServer(self._new_port(), newcomer.handle, lambda: newcomer.waits_for)
-        await room.port.start()
+            return found_alone(config, uid, _new_generation())
+        bootstrapper = Bootstrapper(
+            config, uid, env.transport, self._loop, _new_generation, self._report_waiting
+        )
+        server = BootstrapServer(self._new_listener(), bootstrapper.handle, lambda: bootstrapper.waits_for)
+        await server.port.start()
         try:
-            return await newcomer.run()
+            return await bootstrapper.run()
         finally:
-            await room.stop()
+            await server.stop()
 
-    def _say_waiting(self, why: str) -> None:
-        """It may take long, and whoever starts the others may wait for this one: the service manager need not."""
-        self._manager.status(f"waits to become a member: {why}")
-        self._manager.ready()
+    def _report_waiting(self, reason: str) -> None:
+        """Report the reason for waiting, and report readiness so that systemd does not wait.
 
-    def _new_port(self) -> Listener:
-        self._port = Listener(self._config.node.transport, self._config.node.listen, self._guard)
-        return self._port
+        Joining may take long, and the operator may start the other nodes only after this one has started.
+        """
+        self._notifier.status(f"waiting to join the cluster: {reason}")
+        self._notifier.ready()
 
-    async def _learn_rules(self) -> None:
-        if self._guard.tls is not None or self._guard.rules.epoch:
+    def _new_listener(self) -> Listener:
+        self._listener = Listener(self._config.node.transport, self._config.node.listen, self._authenticator)
+        return self._listener
+
+    async def _fetch_access_rules(self) -> None:
+        if self._authenticator.tls is not None or self._authenticator.rules.epoch:
             await self._node.membership.controller.exchange()
-        self._guard.is_informed = True
+        self._authenticator.is_informed = True
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
-        self._guard.follow(cluster_map)
+        self._authenticator.follow(cluster_map)
         self._transport.access_epoch = cluster_map.access.epoch
 
     def _on_certificates(self) -> None:
         self._transport.use(self._certificates.for_peers)
-        if self._port is not None:
-            self._port.renew()
+        if self._listener is not None:
+            self._listener.renew()
 
     def _on_removed(self) -> None:
         logger.warning(
-            "the cluster has let this node go: it holds nothing any more, and its data directory may be deleted"
+            "this node was removed from the cluster and has no replicas; its data directory may be deleted"
         )
         self._end(OK)
 
-    def _open(self) -> Environment:
-        """The world as the node will see it. Raises OSError, `OutOfSpace`, `Corrupt`, `UnusableDirectory`."""
+    def _open_environment(self) -> Environment:
+        """Lock the data directory and create the node's environment.
+
+        Raises `OSError`, `OutOfSpace`, `Corrupt` or `UnusableDirectory`.
+        """
         config = self._config
         loop = self._loop
         directory = Path(config.node.data_dir)
         peers = {
             name: address for name, address in config.cluster.members.items() if name != config.node.name
         }
-        take(directory)  # and hold it until this process ends
+        take(directory)  # The lock is held until the process exits.
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         self._transport = GrpcTransport(peers, config.node.transport, loop, self._certificates.for_peers)
@@ -298,18 +321,18 @@ class Process:
             on_fatal=self._on_fatal,
             on_removed=self._on_removed,
             telemetry=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
-            watch_replay=partial(replaying, manager=self._manager),
+            watch_replay=partial(replaying, notifier=self._notifier),
             monotonic=time.monotonic,
         )
 
-    def _measure(self, listener: Listener) -> Metrics:
+    def _build_metrics(self, listener: Listener) -> Metrics:
         """Begin to measure the process, and return its metrics together with the node's."""
         loop_lag = LoopLag(self._loop)
         gc_pauses = GcPauses()
         loop_lag.start()
         gc_pauses.start()
         process_collectors: list[collectors.Collector] = [
-            partial(collectors.collect_security, self._guard),
+            partial(collectors.collect_security, self._authenticator),
             partial(collectors.collect_process, loop_lag, gc_pauses),
         ]
         if listener.wire is not None:
@@ -323,7 +346,7 @@ class Process:
         self._metrics = MetricsServer(self._config.metrics.listen, metrics, self._loop)
         return {"metrics": self._metrics.start()}
 
-    # ---- while it serves --------------------------------------------------------------------------------------------
+    # ---- serving -------------------------------------------------------------------------------------------
 
     async def _report_leadership(self) -> None:
         while True:
@@ -334,12 +357,13 @@ class Process:
             await asyncio.sleep(HEALTH_INTERVAL)
 
     def _warn_if_alone(self) -> None:
-        """Once, also if the cluster grows while this node runs."""
+        """Warn once if the cluster has other members but `cluster.members` lists only this node."""
         others = unconfigured_peers(self._config, peers_in(self._node.map, self._node.me.node))
         if others and not self._is_warned:
             self._is_warned = True
             logger.warning(
-                "cluster.members names only this node: with an empty disk it would found a second cluster; name the others too",
+                "cluster.members lists only this node, which would bootstrap a second cluster after losing "
+                "its disk; add the other members",
                 others=others,
             )
 
@@ -349,69 +373,71 @@ class Process:
             status_line(
                 node.state, not node.storage.space.has_room(node.me.node), node.replicas, self._loop.time()
             )
-            + self._note
+            + self._status_suffix
         )
 
     def _on_hangup(self) -> None:
-        if _has_terminal():  # It was run by hand, and its terminal is gone.
+        if _has_terminal():  # The node was started interactively, and its terminal has closed.
             self._end(OK)
-        elif not self._over.done():
+        elif not self._exit_code.done():
             self._reload()
 
     def _reload(self) -> None:
-        """Applies what can be applied of the configuration as it is now, and says what cannot."""
-        self._manager.reloading()
+        """Apply the reloadable settings, and log the changed settings that require a restart."""
+        self._notifier.reloading()
         try:
-            applied, waiting = reload.apply(
+            applied, need_restart = reload.apply(
                 reload.Running(self._node, self._disk, self._certificates), self._load()
             )
         except ConfigError as error:
             logger.error(
-                "not reloaded: the configuration cannot be used; all stays as it was",
+                "not reloaded: the configuration is invalid; the previous settings stay in effect",
                 problems=list(error.problems),
             )
-            self._note = "; the configuration was not reloaded: it cannot be used, see the journal"
+            self._status_suffix = "; the configuration was not reloaded: it is invalid, see the journal"
         else:
             logger.info("reloaded", applied=[str(change) for change in applied])
-            if waiting:
-                logger.warning("these settings take a restart", settings=[str(change) for change in waiting])
-            needs = ", ".join(change.setting for change in waiting)
-            self._note = f"; a restart is needed for {needs}" if needs else ""
-        self._manager.status(self._status())
-        self._manager.ready()
+            if need_restart:
+                logger.warning(
+                    "these settings require a restart", settings=[str(change) for change in need_restart]
+                )
+            needs = ", ".join(change.setting for change in need_restart)
+            self._status_suffix = f"; a restart is needed for {needs}" if needs else ""
+        self._notifier.status(self._status())
+        self._notifier.ready()
 
-    # ---- stop -------------------------------------------------------------------------------------------------------
+    # ---- shutdown ------------------------------------------------------------------------------------------
 
     async def _stop(self) -> int:
-        self._supervision.stop()
+        self._watchdog.stop()
         logger.info("stopping")
         began = self._loop.time()
-        stop = self._loop.create_task(self._stop_in_order(began + STOP_MAX), name="stop")
+        stop = self._loop.create_task(self._stop_gracefully(began + STOP_MAX), name="stop")
         waiting: list[asyncio.Future[Any]] = [stop, self._fatal]
         await asyncio.wait(waiting, timeout=STOP_MAX, return_when=asyncio.FIRST_COMPLETED)
-        late = TimeoutError(f"not done after {STOP_MAX} s")
-        error = self._fatal.result() if self._fatal.done() else stop.exception() if stop.done() else late
+        timeout_error = TimeoutError(f"the shutdown did not finish within {STOP_MAX} s")
+        error = (
+            self._fatal.result() if self._fatal.done() else stop.exception() if stop.done() else timeout_error
+        )
         if error is not None:
-            logger.critical(
-                "not stopped in good order: what was not acknowledged may be lost", error=str(error)
-            )
+            logger.critical("graceful shutdown failed; unacknowledged writes may be lost", error=str(error))
             return exit_code(error)
         self._node.env.telemetry.recorder.flush()
-        self._guard.audit.flush()
+        self._authenticator.audit.flush()
         self._tracing.shutdown(SPANS_MAX)
         logger.info("stopped", seconds=round(self._loop.time() - began, 3))
         return OK
 
-    async def _stop_in_order(self, until: Seconds) -> None:
+    async def _stop_gracefully(self, until: Seconds) -> None:
         self._server.set_health({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         await self._node.drain()
         await self._server.stop(STOP_GRACE)
         if self._metrics:
             await self._metrics.stop()
-        await self._node.stop(until - RESERVE - self._loop.time())
+        await self._node.stop(until - STOP_MARGIN - self._loop.time())
 
 
-def _new_history() -> int:
+def _new_generation() -> int:
     return random.getrandbits(64) or 1
 
 

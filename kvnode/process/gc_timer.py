@@ -1,7 +1,7 @@
-"""Runs Python's cyclic garbage collector by time, because a node's allocations hardly ever trigger a full collection.
+"""Runs full garbage collections periodically, because a node's allocations rarely trigger one.
 
-Closed connections, ended watches and replicas that moved away are cycles, and are usually in an old generation by then. They
-hold far more memory than their number of objects suggests, such as TLS buffers and a shard's log entries.
+Closed connections, ended watches and removed replicas form reference cycles, and have usually reached an old
+generation. They hold far more memory than their object count suggests, such as TLS buffers and log entries.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ INTERVAL_MIN: Seconds = 60.0
 TIME_SHARE_MAX = 1 / 2_000
 """A full collection stops the event loop, so collections get at most this share of the time."""
 _MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
-"""Returns the free pages of the C heap to the kernel. Only glibc has it, and otherwise keeps each arena at its peak size."""
+"""Returns free heap pages to the kernel. Only glibc has it, and keeps arenas at peak size otherwise."""
 
 
 async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:

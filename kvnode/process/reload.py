@@ -1,7 +1,7 @@
-"""A configuration read again while the node runs: what can change then is changed, the rest is said to need a restart.
+"""Applies a reloaded configuration to a running node, and reports the settings that require a restart.
 
-Owns which settings can. Those that may: nothing was promised on their strength, and one place reads them each time. Never
-applies half of a file: one that cannot be used as a whole changes nothing.
+A setting is reloadable if no guarantee depends on its old value and a single component reads it on each use.
+An invalid configuration file changes nothing.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from kvnode.storage.disk import RealDisk
 
 
 class Running(NamedTuple):
-    """What of a process a new configuration reaches."""
+    """The components of a running process that a reload can change."""
 
     node: Node
     disk: RealDisk
     certificates: CertificateReloader
 
 
-def _tracing(running: Running, config: Config) -> None:
+def _apply_tracing(running: Running, config: Config) -> None:
     running.node.env.telemetry.tracing.settings = config.tracing
     running.node.env.telemetry.recorder.keep(config.tracing)
 
 
-def _quota(running: Running, config: Config) -> None:
+def _apply_quota(running: Running, config: Config) -> None:
     running.disk.quota_bytes = config.storage.quota_bytes
 
 
-def _flushes(running: Running, config: Config) -> None:
+def _apply_flush_settings(running: Running, config: Config) -> None:
     flusher = running.node.storage.flusher
     storage = config.storage
     flusher.memtable_size_bytes = storage.memtable_size_bytes
@@ -46,19 +46,19 @@ def _flushes(running: Running, config: Config) -> None:
 
 RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {
     "log.level": lambda running, config: set_level(config.log.level),
-    "storage.quota_bytes": _quota,
-    "storage.memtable_size_bytes": _flushes,
-    "storage.flush_interval_s": _flushes,
-    "tracing.sample_ratio": _tracing,
-    "tracing.head_sample_base_rate_max": _tracing,
-    "tracing.slow_ms": _tracing,
-    "tracing.tail_samples_per_s_max": _tracing,
+    "storage.quota_bytes": _apply_quota,
+    "storage.memtable_size_bytes": _apply_flush_settings,
+    "storage.flush_interval_s": _apply_flush_settings,
+    "tracing.sample_ratio": _apply_tracing,
+    "tracing.head_sample_base_rate_max": _apply_tracing,
+    "tracing.slow_ms": _apply_tracing,
+    "tracing.tail_samples_per_s_max": _apply_tracing,
 }
-"""Settings that can change while the node runs, and what makes a new value count."""
+"""The settings that can change while the node runs, each with the function that applies it."""
 
 
 class Change(NamedTuple):
-    """A setting that the file now says otherwise than the node has it."""
+    """A setting whose new value differs from the value in effect."""
 
     setting: str
     old: Any
@@ -69,8 +69,8 @@ class Change(NamedTuple):
 
 
 def changes(running: Config, wanted: Config) -> list[Change]:
-    """What differs, by setting, in the order of the sections."""
-    # (in which secrets are told apart, and not shown)
+    """Return the settings that differ, in section order."""
+    # Secrets in these dumps compare by value, but are masked when printed.
     before = running.model_dump()
     after = wanted.model_dump()
     return [
@@ -82,30 +82,36 @@ def changes(running: Config, wanted: Config) -> list[Change]:
 
 
 def apply(running: Running, wanted: Config) -> tuple[list[Change], list[Change]]:
-    """Applies what can be applied; answers that, and what takes a restart. Raises `ConfigError`, with nothing changed."""
+    """Apply the reloadable changes. Return them, and the changes that require a restart.
+
+    Raises:
+        ConfigError: The new certificates cannot be used. Nothing was changed.
+    """
     node = running.node
     applied: list[Change] = []
-    waiting: list[Change] = []
+    need_restart: list[Change] = []
     secured = node.config.model_copy(update={"security": wanted.security})
-    if running.certificates.can_change and _is_valid(
-        secured
-    ):  # First, as it may raise; and all its settings or none.
+    # The security settings change together, and first, because loading their files may raise.
+    if running.certificates.can_change and _is_valid(secured):
         running.certificates.configure(secured)
         applied = changes(node.config, secured)
         node.config = secured
     for change in changes(node.config, wanted):
-        mixed = _with(node.config, wanted, change.setting)
+        mixed = _with_setting(node.config, wanted, change.setting)
         if change.setting in RELOADABLE and _is_valid(mixed):
             RELOADABLE[change.setting](running, wanted)
             node.config = mixed
             applied.append(change)
         else:
-            waiting.append(change)
-    return applied, waiting
+            need_restart.append(change)
+    return applied, need_restart
 
 
 def _is_valid(config: Config) -> bool:
-    """Whether settings fit together: a new one may be meant for others that take a restart, as a quota for smaller segments."""
+    """Return True if the settings are consistent with each other.
+
+    A reloadable setting may depend on one that requires a restart, as a quota does on the segment size.
+    """
     try:
         Config.model_validate(config.model_dump())
     except ValidationError:
@@ -113,8 +119,8 @@ def _is_valid(config: Config) -> bool:
     return True
 
 
-def _with(config: Config, wanted: Config, setting: str) -> Config:
-    """`config` with one setting as `wanted` has it: the next reload compares with that."""
+def _with_setting(config: Config, wanted: Config, setting: str) -> Config:
+    """Return a copy of `config` with one setting taken from `wanted`."""
     name, _, field = setting.partition(".")
     section = getattr(config, name).model_copy(update={field: getattr(getattr(wanted, name), field)})
     return config.model_copy(update={name: section})

@@ -1,8 +1,8 @@
-"""What a node tells systemd, which started it: notifications (sd_notify(3)).
+"""Sends readiness, status and watchdog notifications to systemd (sd_notify(3)).
 
-They are datagrams of `NAME=VALUE` lines to the socket named by NOTIFY_SOCKET. Never decides what is true: that is the
-process's part. Where nobody asked to be told (no NOTIFY_SOCKET: a terminal, a container, a test) all of it is silent; a manager
-that does not listen must not hold a node up, so that what cannot be delivered at once is dropped.
+Notifications are datagrams of `NAME=VALUE` lines, sent to the socket in NOTIFY_SOCKET. Without that variable,
+as in a terminal or a container, nothing is sent. A notification that cannot be delivered immediately is
+dropped, so that systemd can never block the node.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MICROSECONDS = 1_000_000
 
 
 class SystemdNotifier:
-    """The service manager, as told by `environ`; pass {} for none."""
+    """Notifies the service manager that `environ` names. With an empty `environ`, it does nothing."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
@@ -28,64 +28,64 @@ class SystemdNotifier:
         if self._socket:
             self._socket.setblocking(False)
         self.watchdog_timeout: Seconds = _watchdog_timeout(environ) if self._socket else 0.0
-        """How long it waits for a sign of life before it ends this process; 0: for ever."""
+        """How long systemd waits for a watchdog ping before it kills the process. 0 means no watchdog."""
         self._status = ""
 
     @property
     def listens(self) -> bool:
-        """Whether there is anybody to tell."""
+        """True if there is a service manager to notify."""
         return self._socket is not None
 
     def ready(self) -> None:
-        """The node serves: its log is replayed and its port is bound. Also the end of a reload."""
-        self._tell("READY=1")
+        """Report that the start or a reload has completed."""
+        self._send("READY=1")
 
     def reloading(self) -> None:
-        """The configuration is being read again; `ready` follows."""
-        self._tell(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        """Report that a reload has begun. Call `ready` when it completes."""
+        self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self) -> None:
-        """The node is about to end."""
-        self._tell("STOPPING=1")
+        """Report that the shutdown has begun."""
+        self._send("STOPPING=1")
 
     def alive(self) -> None:
-        """A sign of life for the watchdog."""
-        self._tell("WATCHDOG=1")
+        """Ping the watchdog."""
+        self._send("WATCHDOG=1")
 
     def extend_timeout(self, seconds: Seconds) -> None:
-        """Whatever is going on (start or stop) needs at most this much longer, counted from now."""
-        self._tell(f"EXTEND_TIMEOUT_USEC={int(seconds * _MICROSECONDS)}")
+        """Ask systemd to wait another `seconds` from now for the start or the shutdown."""
+        self._send(f"EXTEND_TIMEOUT_USEC={int(seconds * _MICROSECONDS)}")
 
     def status(self, text: str) -> None:
-        """One line for people, as `systemctl status` shows it; told only when it has changed."""
+        """Set the line that `systemctl status` shows. An unchanged line is not sent again."""
         if text != self._status:
             self._status = text
-            self._tell(f"STATUS={text}")
+            self._send(f"STATUS={text}")
 
-    def _tell(self, message: str) -> None:
+    def _send(self, message: str) -> None:
         if self._socket:
             try:
                 self._socket.sendto(message.encode(), self._address)
-            except OSError:  # It is gone, or its queue is full: then it has other worries.
+            except OSError:  # The socket is gone or its queue is full.
                 pass
 
     def close(self) -> None:
-        """Tells nothing more."""
+        """Close the socket. Later notifications are ignored."""
         if self._socket:
             self._socket.close()
             self._socket = None
 
 
 def _address(name: str) -> str:
-    """A socket's path, or its abstract name, which "@" stands for; empty for a kind that Unix sockets do not have."""
+    """Return the socket's path or abstract ("@") name, or "" if `name` is not a Unix socket address."""
     if name.startswith("@"):
         return "\0" + name[1:]
     return name if name.startswith("/") else ""
 
 
 def _watchdog_timeout(environ: Mapping[str, str]) -> Seconds:
-    """WATCHDOG_USEC, if it is meant for this very process and not for a child of it."""
+    """Return WATCHDOG_USEC in seconds, or 0 if it is unset or meant for another process."""
     microseconds = environ.get("WATCHDOG_USEC", "")
     process = environ.get("WATCHDOG_PID", "")
-    meant = not process or process == str(os.getpid())
-    return int(microseconds) / _MICROSECONDS if meant and microseconds.isdecimal() else 0.0
+    is_for_this_process = not process or process == str(os.getpid())
+    return int(microseconds) / _MICROSECONDS if is_for_this_process and microseconds.isdecimal() else 0.0

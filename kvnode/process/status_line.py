@@ -1,7 +1,4 @@
-"""A node in one line, for `systemctl status`: its state, what it leads, its term, how far it is behind.
-
-Owns the wording. Never decides anything.
-"""
+"""Formats the one-line summary of a node that `systemctl status` shows."""
 
 from __future__ import annotations
 
@@ -11,18 +8,18 @@ from kvapi.v1 import message_pb2
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 
-STALENESS_TOLD_MIN: Seconds = 2.0
-"""A replica that heard its leader this recently is as fresh as any."""
+STALENESS_REPORTED_MIN: Seconds = 2.0
+"""A replica is reported as stale only if its staleness exceeds this."""
 SHARDS_NAMED_MAX = 8
 
 
 def status_line(
     state: message_pb2.NodeState, out_of_space: bool, replicas: Mapping[Shard, Replica], now: Seconds
 ) -> str:
-    """As in "ACTIVE: leads 3 of 8 shards, term 12, lag 0 entries".
+    """Return a line such as "ACTIVE: leads 3 of 8 shards, term 12, lag 0 entries".
 
-    The term is the highest, the lag what is committed and not applied here, of all shards together. What is wrong is said
-    after that: shards without a known leader, replicas that have not heard one lately, a full disk.
+    The term is the highest of all shards. The lag is the total number of entries that are committed but not
+    yet applied here. Any problems follow: a full disk, shards without a known leader, and stale replicas.
     """
     leads = sum(replica.is_leader for replica in replicas.values())
     term = max((replica.raft.term for replica in replicas.values()), default=0)
@@ -33,7 +30,7 @@ def status_line(
     if leaderless := [shard for shard, replica in replicas.items() if not replica.raft.leader]:
         parts.append(f"no leader of {_shards(leaderless)}")
     ages = {shard: replica.staleness(now) for shard, replica in replicas.items() if replica.raft.leader}
-    if stale := [shard for shard, age in ages.items() if age is None or age > STALENESS_TOLD_MIN]:
+    if stale := [shard for shard, age in ages.items() if age is None or age > STALENESS_REPORTED_MIN]:
         known = [age for age in ages.values() if age is not None]
         parts.append(
             f"{_shards(stale)} not up to date"

@@ -1,8 +1,8 @@
-"""A node under a service manager: what it tells of its start, of itself while it serves, and that it is not stuck.
+"""Reports a node's replay progress and status to systemd, and pings the systemd watchdog.
 
-Owns when the manager is told. A watchdog is only worth its restarts if it is fed by the work itself: a sign of life means that
-the event loop ran, that the node's ticker ticked, and that the log's thread took something up, all since the sign before. A
-disk that hangs, a loop that spins and a ticker that died all end in silence, and so in a restart.
+A ping is sent only if, since the previous ping, the event loop has run, the node has ticked, and the WAL
+thread has completed a job. A hung disk, a blocked event loop or a dead ticker therefore stops the pings, and
+systemd restarts the node.
 """
 
 from __future__ import annotations
@@ -17,47 +17,53 @@ from kvnode.runtime.worker import Worker
 from kvnode.types import Seconds
 
 STATUS_INTERVAL: Seconds = 1.0
-SIGNS_PER_TIMEOUT = 4
-"""Signs of life within the watchdog's time-out: the log's thread may be busy for three quarters of it, and no more."""
+PINGS_PER_TIMEOUT = 4
+"""The pings per watchdog timeout. With 4, the WAL thread may be busy for 3/4 of the timeout."""
 SIGN_INTERVAL_MIN: Seconds = 0.1
-"""The ticker must have had the time to tick in between."""
-REPLAY_WORD_INTERVAL: Seconds = 1.0
+"""The minimum interval between pings, which must leave the node time to tick."""
+REPLAY_REPORT_INTERVAL: Seconds = 1.0
 REPLAY_STEP_MAX: Seconds = 30.0
-"""While records come, the replay gets so much more time; without any for so long it counts as stuck."""
-_RECORDS_BETWEEN_LOOKS = 64
-"""A record may have a megabyte: a slow disk must bring so many of them within `REPLAY_STEP_MAX`."""
+"""Each progress report extends the start timeout by this much. A longer stall counts as a hang."""
+_RECORDS_PER_CLOCK_CHECK = 64
+"""A record can be a megabyte, and even a slow disk must read this many within `REPLAY_STEP_MAX`."""
 
 R = TypeVar("R")
 
 
 def replaying(
-    records: Iterable[R], manager: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic
+    records: Iterable[R], notifier: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic
 ) -> Iterator[R]:
-    """The log's records as they come; meanwhile the manager hears how far the replay is, and waits for as long as it moves."""
-    began = told = clock()
-    manager.extend_timeout(REPLAY_STEP_MAX)
-    manager.status("RECOVERING: the log is being replayed")
+    """Yield the WAL records, reporting progress and extending systemd's start timeout along the way."""
+    began = clock()
+    reported_at = began
+    notifier.extend_timeout(REPLAY_STEP_MAX)
+    notifier.status("RECOVERING: replaying the WAL")
     for number, record in enumerate(records):
-        if number % _RECORDS_BETWEEN_LOOKS == 0 and (now := clock()) - told >= REPLAY_WORD_INTERVAL:
-            told = now
-            manager.extend_timeout(REPLAY_STEP_MAX)
-            manager.status(f"RECOVERING: {number:,} records of the log replayed in {now - began:.0f} s")
+        if (
+            number % _RECORDS_PER_CLOCK_CHECK == 0
+            and (now := clock()) - reported_at >= REPLAY_REPORT_INTERVAL
+        ):
+            reported_at = now
+            notifier.extend_timeout(REPLAY_STEP_MAX)
+            notifier.status(f"RECOVERING: {number:,} WAL records replayed in {now - began:.0f} s")
         yield record
 
 
 class Supervision:
-    """Of a node that serves, from `start` to `stop`."""
+    """Sends status updates and watchdog pings to systemd while the node is serving.
+
+    `status` returns the status line, and `ticks` returns the number of times that the node has ticked.
+    """
 
     def __init__(
         self,
-        manager: SystemdNotifier,
+        notifier: SystemdNotifier,
         loop: asyncio.AbstractEventLoop,
         status: Callable[[], str],
         ticks: Callable[[], int],
         log_worker: Worker,
     ) -> None:
-        """`status` is one line for people; `ticks` counts what the node's ticker did."""
-        self._manager = manager
+        self._notifier = notifier
         self._loop = loop
         self._status = status
         self._ticks = ticks
@@ -65,35 +71,35 @@ class Supervision:
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Says that the node is ready, and how it is from now on."""
-        self._manager.status(self._status())
-        self._manager.ready()
-        if self._manager.listens:
-            self._tasks.append(self._loop.create_task(self._say_status(), name="service status"))
-        if self._manager.watchdog_timeout:
-            self._tasks.append(self._loop.create_task(self._give_signs(), name="watchdog"))
+        """Report readiness, and start the periodic status updates and pings."""
+        self._notifier.status(self._status())
+        self._notifier.ready()
+        if self._notifier.listens:
+            self._tasks.append(self._loop.create_task(self._report_status(), name="service status"))
+        if self._notifier.watchdog_timeout:
+            self._tasks.append(self._loop.create_task(self._send_pings(), name="watchdog"))
 
     def stop(self) -> None:
-        """Says that the node stops, and nothing after that."""
+        """Stop the updates and pings, and report that the node is stopping."""
         for task in self._tasks:
             task.cancel()
-        self._manager.stopping()
-        self._manager.status("stopping")
+        self._notifier.stopping()
+        self._notifier.status("stopping")
 
-    async def _say_status(self) -> None:
+    async def _report_status(self) -> None:
         while True:
             await asyncio.sleep(STATUS_INTERVAL)
-            self._manager.status(self._status())
+            self._notifier.status(self._status())
 
-    async def _give_signs(self) -> None:
-        interval = max(self._manager.watchdog_timeout / SIGNS_PER_TIMEOUT, SIGN_INTERVAL_MIN)
+    async def _send_pings(self) -> None:
+        interval = max(self._notifier.watchdog_timeout / PINGS_PER_TIMEOUT, SIGN_INTERVAL_MIN)
         while True:
             ticks = self._ticks()
             await asyncio.sleep(interval)
-            await self._log_worker.submit(_nothing)
+            await self._log_worker.submit(_no_op)
             if self._ticks() != ticks:
-                self._manager.alive()
+                self._notifier.alive()
 
 
-def _nothing() -> None:
-    """What the log's thread does to show that it could do more."""
+def _no_op() -> None:
+    """Do nothing. Running this job proves that the WAL thread is responsive."""

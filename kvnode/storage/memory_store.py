@@ -88,9 +88,6 @@ class MemoryStore:
         self._install({shard: _Rows(values)})
         self.damaged.pop(shard, None)
 
-    def add_checksums(self) -> None:
-        pass
-
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         for shard in self._shards:
             with suppress(DamagedRow):

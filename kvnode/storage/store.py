@@ -5,7 +5,7 @@ or values.
 
 Invariants:
 - A commit is atomic, even across a power failure, and is durable when `commit` returns.
-- After `add_checksums`, a corrupt row is never returned and never hides another row (see `checksums`).
+- A corrupt row is never returned and never hides another row (see `checksums`).
 - Readers never wait for a commit, and see the last completed one.
 - No read transaction outlives the next commit, unless a scan or snapshot still uses it. LMDB cannot reuse
   pages that an old reader may need.
@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, cast
 
@@ -51,11 +51,8 @@ REPACK_AFTER_SHARE = 1 / 32
 REUSED_ROWS_MAX = 250_000
 """The number of large rows that `replace` can leave in place. Their keys are held in memory."""
 
-CHECKSUMMED = (b"\xff\xfechecksums 1", b"\xff\xfechecksums 2")
-"""Marker keys outside all shards. Either one means that all rows have checksums.
-
-There are two because one of them may itself be corrupt.
-"""
+_SCRATCH_KEY = b"\xff\xfescratch"
+"""A key outside all shards. Writing it forces a commit that changes no shard."""
 Row = tuple[bytes, bytes]
 
 
@@ -79,12 +76,6 @@ class Store(Protocol):
 
     damaged: dict[Shard, str]
     """The shards in which a corrupt row was found since they were last replaced, with a description."""
-
-    def add_checksums(self) -> None:
-        """Add checksums to all existing and future rows, unless they are already enabled.
-
-        No other thread may use the store during this call. Raises the same errors as `commit`.
-        """
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         """Verify about `size_bytes` of rows after the position `after`, and record the corrupt shards.
@@ -207,11 +198,6 @@ class LmdbStore:
                 f"cannot open the store in {self._directory}: {error}. Check the disk (kernel log, SMART)"
             )
             raise DiskFailed(message) from error
-        try:
-            with self._env.begin() as txn:
-                self._has_checksums = any(txn.get(key) is not None for key in CHECKSUMMED)
-        except lmdb.Error as error:
-            raise self._read_error(error) from error
         self._page_bytes: int = self._env.stat()["psize"]
         # Deletes before the restart are unknown, so assume the worst.
         self._deleted_rows: int = self._env.stat()["entries"]
@@ -224,8 +210,6 @@ class LmdbStore:
         try:
             txn = self._read or self._begin()
             value = cast("bytes | None", txn.get(full_key))
-            if not self._has_checksums:
-                return value
             if value is None:
                 self._check_absent(txn.cursor(), full_key)
             elif checksums.is_intact(full_key, value):
@@ -336,12 +320,11 @@ class LmdbStore:
         found = self._seek(cursor, prefix, False)
         while found:
             key, value = cursor.item()
-            if key[:2] > prefix and self._is_key_intact(key, value):
+            if key[:2] > prefix and checksums.has_its_key(key, value):
                 break
-            is_intact = not self._has_checksums or checksums.is_intact(key, value)
             if (
                 (key[:2] == prefix and is_unwanted(key, value))
-                if is_intact
+                if checksums.is_intact(key, value)
                 else checksums.shard_of(key, value) == shard
             ):
                 found = cursor.delete() and bool(cursor.key())
@@ -359,26 +342,16 @@ class LmdbStore:
         found = (bound is not None and cursor.set_range(bound)) or cursor.last()
         while found and bound is not None:
             key, value = cursor.item()
-            if (key >= bound) == reverse and self._is_key_intact(key, value):
+            if (key >= bound) == reverse and checksums.has_its_key(key, value):
                 return True
             found = cursor.next() if reverse else cursor.prev()
         return bool(cursor.last() if reverse else cursor.first())
-
-    def _is_key_intact(self, key: bytes, stored: bytes) -> bool:
-        return not self._has_checksums or checksums.has_its_key(key, stored)
-
-    def add_checksums(self) -> None:
-        if not self._has_checksums:
-            with self._env.begin() as before, self._transaction() as (_, cursor):
-                rows = chain(before.cursor(), ((key, b"") for key in CHECKSUMMED))
-                cursor.putmulti((key, checksums.sealed(key, value)) for key, value in rows)
-            self._has_checksums = True
 
     def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
         checked = 0
         try:
             with self._env.begin() as txn, txn.cursor() as cursor:
-                if self._has_checksums and self._seek(cursor, after + b"\0", False):
+                if self._seek(cursor, after + b"\0", False):
                     for key, value in cursor.iternext():
                         checked += len(key) + len(value)
                         if not checksums.is_intact(key, value):
@@ -392,7 +365,7 @@ class LmdbStore:
         return b"", checked
 
     def _stored(self, key: bytes, value: bytes) -> Row:
-        return key, checksums.sealed(key, value) if self._has_checksums else value
+        return key, checksums.sealed(key, value)
 
     def _record_corruption(self, key: bytes, stored: bytes) -> Shard:
         shard = checksums.shard_of(key, stored)
@@ -466,7 +439,7 @@ class LmdbStore:
         for key, value in pace(cursor.iternext()):
             # A corrupt key must not move, because only at its old position does it reveal that a row is
             # missing.
-            if self._has_checksums and not checksums.has_its_key(key, value):
+            if not checksums.has_its_key(key, value):
                 self._record_corruption(key, value)
                 return [], b""
             if not self._uses_overflow_pages(value):
@@ -547,11 +520,9 @@ class LmdbStore:
                 return
             for key, value in cast("Iterator[Row]", cursor.iterprev() if reverse else cursor.iternext()):
                 is_inside = first <= key and (limit is None or key < limit)
-                if is_inside and not self._has_checksums:
-                    yield key[2:], value
-                elif is_inside and checksums.is_intact(key, value):
+                if is_inside and checksums.is_intact(key, value):
                     yield key[2:], value[: -checksums.SIZE_BYTES]
-                elif is_inside or not self._is_key_intact(key, value):
+                elif is_inside or not checksums.has_its_key(key, value):
                     self._on_corrupt_row(key, value)
                 elif (key < first) == reverse:
                     return
@@ -583,8 +554,7 @@ class LmdbStore:
     def _release_pages(self) -> None:
         """Commit a no-op, because LMDB reuses the pages that a commit frees only after the next commit."""
         with suppress(lmdb.Error), self._env.begin(write=True) as txn:
-            if self._has_checksums:
-                txn.put(*self._stored(CHECKSUMMED[0], b""))
+            txn.put(*self._stored(_SCRATCH_KEY, b""))
 
     def _is_full(self, error: lmdb.Error) -> bool:
         """Return True if a transaction failed for lack of space.

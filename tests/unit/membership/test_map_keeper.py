@@ -60,7 +60,7 @@ def keeper_of_n3(peers: Peers, followed: list[int], refusing: Collection[str] = 
         "headers": envelopes,
         "transport": peers,
     }
-    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_level"))
+    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_version"))
     return ClusterMapController(
         MAP,
         "",

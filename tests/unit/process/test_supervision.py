@@ -27,7 +27,7 @@ class RecordingManager(SystemdNotifier):
     def listens(self) -> bool:
         return True
 
-    def _tell(self, message: str) -> None:
+    def _send(self, message: str) -> None:
         self.told.append(message)
         if self.word:
             self.word.set()

@@ -21,11 +21,9 @@ def opened(directory: Path) -> closing[LmdbStore]:
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Three shards with the same rows, of which two were written before there were checksums."""
+    """Three shards with the same rows."""
     with opened(tmp_path) as store:
-        store.commit({0: ROWS, 1: ROWS})
-        store.add_checksums()
-        store.commit({2: ROWS})
+        store.commit({0: ROWS, 1: ROWS, 2: ROWS})
     return tmp_path
 
 
@@ -46,10 +44,8 @@ def scrubbed(store: LmdbStore) -> set[int]:
     return set(store.damaged)
 
 
-def test_rows_from_before_and_after_checksums_are_read_as_written(directory: Path) -> None:
-    """They are added once."""
+def test_intact_rows_are_read_as_written_and_pass_a_scrub(directory: Path) -> None:
     with opened(directory) as store:
-        store.add_checksums()
         assert [list(store.scan(shard, b"", None)) for shard in range(3)] == [ROWS] * 3
         assert (store.get(1, b"d004"), scrubbed(store)) == (b"value 4", set())
 

@@ -43,7 +43,6 @@ def compact(store: LmdbStore) -> None:
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """Provide a store in which nine of ten rows were deleted."""
     with closing(LmdbStore(tmp_path / "store", MAP_SIZE_BYTES)) as store:
-        store.add_checksums()
         store.commit({0: [(key(number), bytes(3000)) for number in range(1000)]})
         store.commit({0: [(key(number), None) for number in range(1000) if number % 10]})
         yield store

@@ -21,7 +21,6 @@ STEP_SIZE_BYTES = 64 * 1024
 def store(tmp_path: Path) -> Iterator[LmdbStore]:
     """Provide an empty store with checksums."""
     with closing(LmdbStore(tmp_path, 64 * MIB)) as store:
-        store.add_checksums()
         yield store
 
 

@@ -378,7 +378,6 @@ def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(
 ) -> None:
     """LMDB refuses every further read of the transaction that met the page, and all reads share one transaction."""
     with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
-        store.add_checksums()
         store.commit(
             {
                 1: [(b"%04d" % number, b"value of %04d" % number) for number in range(1000)],

@@ -61,7 +61,7 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
     prepared: list[int] = []
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     for name in cluster.nodes:
-        monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_level", prepared.append)
+        monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_version", prepared.append)
     cluster.nodes["n3"].kill()
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
@@ -75,7 +75,7 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
 ) -> None:
     """The previous release would accept that directory, and then meet entries that it does not know."""
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
-    monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_level", lambda following: False)
+    monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_version", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
     assert cluster.node("n1").map.level == cluster_version.MAX_SUPPORTED

@@ -51,7 +51,6 @@ async def test_flush_uses_the_pages_that_the_previous_commit_freed(
 ) -> None:
     """The file has room for two copies of the rows, and each flush rewrites all of them."""
     with closing(LmdbStore(tmp_path, 2 * MIB + MIB // 2)) as store:
-        store.add_checksums()
         flusher = cluster.node("n1").storage.flusher
         cluster.nodes["n1"].store.commit = store.commit  # type: ignore[method-assign]
         for value in (b"a", b"b", b"c"):
