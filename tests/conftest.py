@@ -1,4 +1,4 @@
-"""Hooks and fixtures of all tests. They isolate each test from the caller's environment and from earlier logging settings."""
+"""Shared hooks and fixtures that isolate each test from the environment and from earlier logging settings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ settings.register_profile(
     "random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("tests")
-# Where a proxy leads to the web, tests still reach what they start themselves (urllib and grpcio's plain channels obey it).
+# urllib and grpcio honor proxy variables, so exempt the local servers that the tests start.
 os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1", "localhost")))
 
 
@@ -34,21 +34,23 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 @pytest.fixture(autouse=True)
-def _no_settings_from_outside(monkeypatch: pytest.MonkeyPatch) -> None:
+def _clear_kvnode_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("KVNODE_")]:
         monkeypatch.delenv(name)
 
 
 @pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
+def _reset_logging() -> Iterator[None]:
     yield
     if structlog.is_configured():
         forget_configured_loggers()
 
 
 def pytest_collection_finish() -> None:
-    """What was imported and collected lives as long as the run: no garbage collection looks at it again. There are fewer of
-    them, too: with the default threshold they take more than a tenth of the processor's time."""
+    """Reduce the cost of garbage collection, which takes over a tenth of the CPU time by default.
+
+    Imported modules and collected tests live for the whole run, so they are frozen.
+    """
     gc.collect()
     gc.freeze()
     gc.set_threshold(100_000, 20, 50)

@@ -13,10 +13,10 @@ from tools import proto
 
 
 @pytest.mark.parametrize(("value", "code"), [("", 0), ("1", 1)])
-def test_proto_check_without_npm(
+def test_proto_check_without_npm_fails_only_with_no_skips(
     value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The linter comes from npm."""
+    """The proto linter is installed with npm."""
     monkeypatch.setenv("NO_SKIPS", value)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(proto, "ENVIRONMENT", tmp_path)
@@ -25,10 +25,9 @@ def test_proto_check_without_npm(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "code"), [("", 0), ("1", 1)])
-def test_skipped_test_fails_the_run(
+def test_skipped_test_fails_the_run_only_with_no_skips(
     value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A test that lacks its tool skips itself."""
     monkeypatch.setenv("NO_SKIPS", value)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "test_it.py").write_text("import pytest\ndef test_it(): pytest.skip('the tool is missing')\n")

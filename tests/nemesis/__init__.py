@@ -1,1 +1,1 @@
-"""Real nodes under random faults, and a judge of what their clients saw: see docs/nemesis.md."""
+"""Runs real nodes under random faults and checks the history of their clients. See docs/nemesis.md."""

@@ -1,9 +1,9 @@
-"""A bank: transfers between accounts on several shards, and audits that read all of them in one transaction.
+"""The bank workload: transfers between accounts on several shards, and audits that read all accounts.
 
-Every value is a balance and the name of the transfer that wrote it, so that who reads it knows who wrote it. The sum must hold
-at every audit, and there must be one order of all transfers and audits, within their calls and answers, that explains what
-each of them saw (`tests/sim/serializability.py`): that finds lost transfers, torn ones, stale audits, and refused ones that
-took place.
+Each value holds a balance and the id of the transfer that wrote it, so every read identifies its writer.
+Every audit must see the same total, and the transfers and audits must be strictly serializable
+(tests/sim/serializability.py). These checks detect lost and partial transfers, stale audits, and rejected
+transfers that took effect.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ TOTAL = ACCOUNTS * BALANCE
 
 
 def accounts(bank: int) -> list[str]:
-    """The keys of a bank's accounts."""
+    """Return the keys of a bank's accounts."""
     return [f"bank/{bank}/{number}" for number in range(ACCOUNTS)]
 
 
 def balance_of(value: str) -> int:
-    """What is in an account."""
+    """Return the balance that an account's value holds."""
     return int(value.split()[0])
 
 
 class Bank(Workload):
-    """Transfers and audits."""
+    """Runs transfers and audits, and checks the totals and strict serializability."""
 
     name: ClassVar[str] = "bank"
     pause_s_mean: ClassVar[float] = 0.06
@@ -46,25 +46,25 @@ class Bank(Workload):
         super().__init__(recorder)
         self.rotation = Rotation(ops_max=400, age_s_max=20.0)
         self._open: set[int] = set()
-        """Banks that are known to have their accounts."""
+        """The banks whose accounts are known to exist."""
 
     async def step(self, client: Client) -> None:
-        """A transfer, or an audit; of a bank without accounts, its opening."""
+        """Run a transfer or an audit, or create the bank's accounts if they may not exist yet."""
         bank = self.rotation.next()
         timeout = client.timeout()
         if bank not in self._open:
             await self._open_bank(client, bank, timeout)
-        elif (what := client.rng.random()) < 0.25:
+        elif (choice := client.rng.random()) < 0.25:
             await self._audit(client, bank, timeout)
-        elif what < 0.65:
+        elif choice < 0.65:
             await self._transfer(client, bank, timeout)
         else:
             await self._transfer_in_body(client, bank, timeout)
 
     async def _open_bank(self, client: Client, bank: int, timeout: float) -> None:
         keys = accounts(bank)
-        mark = client.unique()
-        writes = dict.fromkeys(keys, f"{BALANCE} {mark}")
+        write_id = client.unique()
+        writes = dict.fromkeys(keys, f"{BALANCE} {write_id}")
         op = self.invoke(client.name, "open", f"bank/{bank}", timeout=timeout, more={"writes": writes})
         txn = (
             client.kv.txn()
@@ -73,7 +73,7 @@ class Bank(Workload):
         )
         txn.else_(*(Get(key) for key in keys))
 
-        def took(result: kvclient.TxnResult) -> dict[str, Any]:
+        def to_fields(result: kvclient.TxnResult) -> dict[str, Any]:
             if result.succeeded:
                 more = {
                     "writes": writes,
@@ -84,11 +84,11 @@ class Bank(Workload):
                 more = {"writes": {}, "refused": writes, "reads": _reads(keys, result)}
             return {"found": result.succeeded, "more": more}
 
-        if await self.settle(op, txn.run(timeout=timeout), took) is not None:
+        if await self.record_outcome(op, txn.run(timeout=timeout), to_fields) is not None:
             self._open.add(bank)
 
     async def _transfer(self, client: Client, bank: int, timeout: float) -> None:
-        """Two reads, then a transaction of comparisons and writes."""
+        """Read two accounts, then update them in a transaction that compares their revisions."""
         source, target = client.rng.sample(accounts(bank), 2)
         amount = client.rng.randint(1, 30)
         try:
@@ -96,12 +96,14 @@ class Bank(Workload):
         except kvclient.KvError:
             return
         if None in held:
-            return  # opened by a transaction that this read did not see, which the audits will tell
+            return  # The read missed the creation of the accounts. The audits detect that.
         before: dict[str, kvclient.Value] = {
             key: value for key, value in zip((source, target), held, strict=True) if value
         }
-        mark = client.unique()
-        writes = _moved(source, target, {key: value.text for key, value in before.items()}, amount, mark)
+        write_id = client.unique()
+        writes = _transfer_writes(
+            source, target, {key: value.text for key, value in before.items()}, amount, write_id
+        )
         if not writes:
             return
         expected = {key: value.revision for key, value in before.items()}
@@ -111,17 +113,17 @@ class Bank(Workload):
         txn = client.kv.txn().if_(*(Key(key).revision == revision for key, revision in expected.items()))
         txn.then(*(Put(key, value) for key, value in writes.items())).else_(Get(source), Get(target))
 
-        def took(result: kvclient.TxnResult) -> dict[str, Any]:
+        def to_fields(result: kvclient.TxnResult) -> dict[str, Any]:
             if result.succeeded:
                 facts = {**more, "revisions": _revisions(writes, result), "reads": reads}
             else:
                 facts = {"writes": {}, "refused": writes, "reads": _reads((source, target), result)}
             return {"found": result.succeeded, "more": facts}
 
-        await self.settle(op, txn.run(timeout=timeout), took)
+        await self.record_outcome(op, txn.run(timeout=timeout), to_fields)
 
     async def _transfer_in_body(self, client: Client, bank: int, timeout: float) -> None:
-        """`run_in_transaction`: all of its attempts but the last have definitely failed."""
+        """Transfer with `run_in_transaction`. Every attempt except the last has definitely failed."""
         source, target = client.rng.sample(accounts(bank), 2)
         amount = client.rng.randint(1, 30)
         attempts: list[dict[str, Any]] = []
@@ -137,29 +139,29 @@ class Bank(Workload):
             if None in values.values():
                 return
             texts = {key: value.decode() for key, value in values.items()}
-            writes = _moved(source, target, texts, amount, client.unique())
+            writes = _transfer_writes(source, target, texts, amount, client.unique())
             attempts[-1] = {"writes": writes, "reads": {key: [text, None] for key, text in texts.items()}}
             for key, value in writes.items():
                 t.put(key, value)
 
-        def took(_: None) -> dict[str, Any]:
-            facts = {**attempts[-1], "refused_attempts": [one["writes"] for one in attempts[:-1]]}
+        def to_fields(_: None) -> dict[str, Any]:
+            facts = {**attempts[-1], "refused_attempts": [item["writes"] for item in attempts[:-1]]}
             if facts["writes"]:
                 facts["revisions"] = _revisions(facts["writes"], last[0].result)
             return {"found": True, "more": facts}
 
-        await self.settle(op, client.kv.run_in_transaction(body, timeout=timeout), took)
+        await self.record_outcome(op, client.kv.run_in_transaction(body, timeout=timeout), to_fields)
 
     async def _audit(self, client: Client, bank: int, timeout: float, *, final: bool = False) -> Op:
         op = self.invoke(client.name, "audit", f"bank/{bank}", timeout=timeout, final=final)
         keys = accounts(bank)
         txn = client.kv.txn().then(*(Get(key) for key in keys))
-        took = lambda result: {"more": {"writes": {}, "reads": _reads(keys, result)}}  # noqa: E731
-        await self.settle(op, txn.run(timeout=timeout), took, reads=True)
+        to_fields = lambda result: {"more": {"writes": {}, "reads": _reads(keys, result)}}  # noqa: E731
+        await self.record_outcome(op, txn.run(timeout=timeout), to_fields, reads=True)
         return op
 
     async def finish(self, client: Client) -> None:
-        """Every bank is audited once more."""
+        """Audit every bank once more."""
         slots = asyncio.Semaphore(4)
 
         async def audit(bank: int) -> None:
@@ -167,13 +169,13 @@ class Bank(Workload):
                 return (await self._audit(client, bank, FINAL_TIMEOUT_S, final=True)).outcome is Outcome.OK
 
             async with slots:
-                await self.retry_finally(once, f"an audit of bank {bank}")
+                await self.retry_final_read(once, f"an audit of bank {bank}")
 
         await asyncio.gather(*map(audit, range(self.rotation.generation + 1)))
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:
-        """The sum of every audit, then strict serializability of each bank."""
+        """Check the total of every audit, and then the strict serializability of each bank."""
         banks: dict[str, list[Op]] = {}
         for op in history.of(cls.name):
             banks.setdefault(op.key, []).append(op)
@@ -181,29 +183,35 @@ class Bank(Workload):
         for bank, ops in banks.items():
             failures += _check_sums(bank, ops)
             found = check_serializability(_as_transactions(ops))
-            failures += [Failure(cls.name, bank, one.rule, one.message) for one in found]
+            failures += [Failure(cls.name, bank, item.rule, item.message) for item in found]
         return failures
 
 
-def _moved(source: str, target: str, values: dict[str, str], amount: int, mark: str) -> dict[str, str]:
-    """The writes of a transfer; none where the money is not there."""
-    have = balance_of(values[source])
-    has = balance_of(values[target])
-    return {source: f"{have - amount} {mark}", target: f"{has + amount} {mark}"} if have >= amount else {}
+def _transfer_writes(
+    source: str, target: str, values: dict[str, str], amount: int, write_id: str
+) -> dict[str, str]:
+    """Return the writes of a transfer, or {} if the source has insufficient funds."""
+    source_balance = balance_of(values[source])
+    target_balance = balance_of(values[target])
+    return (
+        {source: f"{source_balance - amount} {write_id}", target: f"{target_balance + amount} {write_id}"}
+        if source_balance >= amount
+        else {}
+    )
 
 
 def _reads(keys: Iterable[str], result: kvclient.TxnResult) -> dict[str, list[Any]]:
     return {
-        key: [one.text, one.revision] if isinstance(one, kvclient.Value) else [None, 0]
-        for key, one in zip(keys, result.results, strict=True)
+        key: [item.text, item.revision] if isinstance(item, kvclient.Value) else [None, 0]
+        for key, item in zip(keys, result.results, strict=True)
     }
 
 
 def _revisions(keys: Iterable[str], result: kvclient.TxnResult) -> dict[str, int]:
     return {
-        key: one.revision
-        for key, one in zip(keys, result.results, strict=True)
-        if isinstance(one, kvclient.PutResult)
+        key: item.revision
+        for key, item in zip(keys, result.results, strict=True)
+        if isinstance(item, kvclient.PutResult)
     }
 
 
@@ -230,13 +238,13 @@ def _check_sums(bank: str, ops: list[Op]) -> list[Failure]:
 
 
 def _as_transactions(ops: list[Op]) -> list[Transaction]:
-    """As the simulator's checker takes them; a refused attempt is a transaction that failed."""
+    """Convert operations for the simulator's checker. A rejected attempt becomes a failed transaction."""
     transactions: list[Transaction] = []
     times = {}
     for op in ops:
         more = op.more
         attempts = more.get("attempts", [])
-        refused = [*more.get("refused_attempts", ()), *(one["writes"] for one in attempts[:-1])]
+        refused = [*more.get("refused_attempts", ()), *(item["writes"] for item in attempts[:-1])]
         last = attempts[-1] if attempts and op.outcome is not Outcome.OK else more
         transaction = Transaction(
             id=len(transactions),
@@ -266,9 +274,16 @@ def _as_transactions(ops: list[Op]) -> list[Transaction]:
         for writes in refused:
             if writes:
                 failed = replace(
-                    transaction, id=len(transactions), then=_encoded(writes), reads={}, revisions={}, expected={},
-                    outcome=Outcome.FAILED, succeeded=None, note=f"a refused attempt of operation {op.id}",
-                )  # fmt: skip
+                    transaction,
+                    id=len(transactions),
+                    then=_encoded(writes),
+                    reads={},
+                    revisions={},
+                    expected={},
+                    outcome=Outcome.FAILED,
+                    succeeded=None,
+                    note=f"a rejected attempt of operation {op.id}",
+                )
                 transactions.append(failed)
     return _with_revisions(transactions)
 
@@ -282,7 +297,11 @@ def _encoded(writes: dict[str, str]) -> dict[bytes, bytes | None]:
 
 
 def _with_revisions(transactions: list[Transaction]) -> list[Transaction]:
-    """A body's reads have values without revisions: they are those of whoever wrote or saw the same value; else left out."""
+    """Fill in the revisions of reads in `run_in_transaction`, which returns only values.
+
+    The revision comes from another operation that wrote or read the same value. If there is none, the read is
+    dropped.
+    """
     known: dict[tuple[bytes, bytes | None], int] = {}
     for t in transactions:
         for key, seen in t.reads.items():

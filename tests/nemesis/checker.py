@@ -1,6 +1,7 @@
-"""The verdict on a history: every workload's checks, and what was found while it ran.
+"""Lists the workloads and runs their checks on a history.
 
-Owns which workloads there are. A history that is not complete is not proof of anything, so it is a failure.
+Findings that were recorded during the run are failures too. So is an incomplete history, because it proves
+nothing.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from .single_keys import CompareAndSet, Register
 from .workload import Failure, Workload
 
 WORKLOADS: dict[str, type[Workload]] = {
-    one.name: one for one in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions)
+    workload.name: workload for workload in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions)
 }
 
 
-def judge(history: History) -> list[Failure]:
-    """Everything that is broken; empty: nothing was found."""
-    failures = [Failure("run", "", "found while it ran", text) for text in history.findings]
+def check_history(history: History) -> list[Failure]:
+    """Return all failures in the history, or an empty list if it passes."""
+    failures = [Failure("run", "", "finding during the run", text) for text in history.findings]
     if not history.complete:
         failures.append(
-            Failure("run", "", "the history is complete", "its last line is missing: operations may be, too")
+            Failure(
+                "run", "", "the history is complete", "the end record is missing, so operations may be lost"
+            )
         )
     for workload in WORKLOADS.values():
         failures += workload.check(history)

@@ -1,6 +1,6 @@
-"""Run real nodes under a mixed load and faults, and check that their use of resources levels off. Linux only.
+"""Runs real nodes under load and faults, and checks that their resource use levels off. Linux only.
 
-Exit code 0: everything levels off and nothing is broken; 1: otherwise; 2: wrong arguments. See docs/nemesis.md.
+The exit code is 0 if the run passes, 1 if it fails, and 2 for invalid arguments. See docs/nemesis.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.support.cluster import create_cluster
 
 from . import growth
 from .admin_ops import BackupRestore, RotateCertificates
-from .faults import Board, Fault, Kill, Partition, Pause, Restart
+from .faults import Fault, FaultTarget, Kill, Partition, Pause, Restart
 from .growth import MIB, Sample
 from .kinds import faults_for
 from .member_faults import Drain, ReplaceDisk
@@ -46,7 +46,7 @@ CLIENT = "client"
 SURVIVORS = ("n1", "n2", CLIENT)
 """These processes are never restarted, because a restart would hide a leak."""
 LEADING_SHARE_MIN = 0.5
-"""n1 must lead a shard in this share of its samples. Otherwise the run says little about the state of leaders."""
+"""n1 must lead a shard in this share of its samples, or the run says little about leaders' state."""
 
 FAULT_CYCLE: Sequence[Fault] = (
     Kill(["n3"], 5.0),
@@ -59,7 +59,7 @@ FAULT_CYCLE: Sequence[Fault] = (
     RotateCertificates([], 9.0),
     Restart(["n3"], 1.0),
 )
-"""The faults, one at a time. n1 is not drained or cut off either, because a snapshot replaces the state of a replica."""
+"""The faults, run one at a time. n1 is never drained or partitioned, as a snapshot would reset its state."""
 
 SETTINGS = {
     **harness.SMALL_STORAGE,
@@ -76,14 +76,17 @@ LIMITS = {
     "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512,
     "PLACED_KEPT_PER_SHARD": 512,
 }
-"""Lower values for kvnode/limits.py, which has no settings. With its own values these tables would fill for hours."""
-LAUNCHER = f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); runpy.run_module('kvnode', run_name='__main__')"
+"""Lower values for kvnode/limits.py. With the real limits, these tables would take hours to fill."""
+LAUNCHER = (
+    f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); "
+    "runpy.run_module('kvnode', run_name='__main__')"
+)
 FIXED_LABELS = (
     "kvnode_requests_total",
     "kvnode_request_duration_seconds",
     "kvnode_request_stage_duration_seconds",
 )
-"""The labels of these metrics come from fixed lists. A rare outcome or stage adds its series late, which is not a leak."""
+"""Metrics with fixed label sets. A rare outcome or stage adds its series late, which is not a leak."""
 GAUGES = (
     "shard_leader",
     "shard_keys",
@@ -97,7 +100,7 @@ GAUGES = (
 
 
 def measure_process(pid: int) -> dict[str, float]:
-    """Measure a process. Its memory is the anonymous part of its RSS, which excludes the mapping of the store."""
+    """Measure a process. Memory is the anonymous part of the RSS, which excludes the store's mapping."""
     status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
     process = psutil.Process(pid)
     return {
@@ -114,9 +117,9 @@ def measure_node(node: Node, pid: int) -> dict[str, float]:
     with suppress(FileNotFoundError):  # The node may delete a segment meanwhile.
         values["disk_bytes"] = sum(path.stat().st_blocks * 512 for path in node.data_path.rglob("*"))
     ports = {
-        one.laddr.port
-        for one in psutil.Process(pid).net_connections("tcp4")
-        if one.status == psutil.CONN_LISTEN
+        connection.laddr.port
+        for connection in psutil.Process(pid).net_connections("tcp4")
+        if connection.status == psutil.CONN_LISTEN
     }
     for port in ports - {int(node.address.rpartition(":")[2])}:
         with (
@@ -139,66 +142,68 @@ def take_samples(cluster: Playground, client_pid: int, at_s: float) -> list[Samp
     samples = [Sample(at_s, CLIENT, client_pid, measure_process(client_pid))]
     for node in cluster.nodes:
         if node.pid is not None and node.state == "running":
-            with suppress(
-                psutil.Error, FileNotFoundError, ProcessLookupError
-            ):  # A fault may kill the node meanwhile.
+            # A fault may kill the node meanwhile.
+            with suppress(psutil.Error, FileNotFoundError, ProcessLookupError):
                 samples.append(Sample(at_s, node.name, node.pid, measure_node(node, node.pid)))
     return samples
 
 
-async def sample(board: Board, load: subprocess.Popen[bytes], file: TextIO, over: asyncio.Event) -> None:
-    """Write samples to `file` and print the progress until `over` is set."""
+async def sample(
+    target: FaultTarget, load: subprocess.Popen[bytes], file: TextIO, stop: asyncio.Event
+) -> None:
+    """Write samples to `file` and print the progress until `stop` is set."""
     progress_due_s = 0.0
-    while not over.is_set():
+    while not stop.is_set():
         if load.poll() is not None:
             raise RuntimeError(f"the load ended early with exit code {load.returncode}; see its output above")
-        at_s = round(board.recorder.now(), 1)
-        samples = await asyncio.to_thread(take_samples, board.playground, load.pid, at_s)
-        file.writelines(json.dumps(asdict(one)) + "\n" for one in samples)
+        at_s = round(target.recorder.now(), 1)
+        samples = await asyncio.to_thread(take_samples, target.playground, load.pid, at_s)
+        file.writelines(json.dumps(asdict(item)) + "\n" for item in samples)
         if at_s >= progress_due_s:
             progress_due_s += PROGRESS_INTERVAL_S
-            memory = ", ".join(f"{one.process} {one.values['memory_bytes'] / MIB:.1f}" for one in samples)
+            memory = ", ".join(f"{item.process} {item.values['memory_bytes'] / MIB:.1f}" for item in samples)
             print(
-                f"{at_s / 60:3.0f} min: {len(board.recorder.history.findings)} findings; memory in MiB: {memory}",
+                f"{at_s / 60:3.0f} min: {len(target.recorder.history.findings)} findings; "
+                f"memory in MiB: {memory}",
                 flush=True,
             )
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
-async def inject_faults(board: Board, seconds: float, pause_s: float) -> None:
+async def inject_faults(target: FaultTarget, seconds: float, pause_s: float) -> None:
     """Run the cycle of faults for `seconds`, with a pause after each fault."""
     possible = faults_for([])
-    for number, fault in enumerate(itertools.cycle(one for one in FAULT_CYCLE if one.kind in possible)):
-        await asyncio.sleep(min(pause_s, seconds - board.recorder.now()))
-        if board.recorder.now() >= seconds:
+    for number, fault in enumerate(itertools.cycle(item for item in FAULT_CYCLE if item.kind in possible)):
+        await asyncio.sleep(min(pause_s, seconds - target.recorder.now()))
+        if target.recorder.now() >= seconds:
             return
         try:
-            await fault.run(board, number)
+            await fault.run(target, number)
         except (AssertionError, PlaygroundError, kvclient.KvError, subprocess.TimeoutExpired) as error:
-            board.recorder.finding(f"{fault.kind} failed: {error}")
+            target.recorder.finding(f"{fault.kind} failed: {error}")
 
 
 async def drive(
-    board: Board, load: subprocess.Popen[bytes], samples_file: TextIO, seconds: float, pause_s: float
+    target: FaultTarget, load: subprocess.Popen[bytes], samples_file: TextIO, seconds: float, pause_s: float
 ) -> None:
     """Run the faults and the sampling beside the load, then check the data. SIGTERM cancels the run."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    over = asyncio.Event()
+    stop = asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(board.watch(over))
-        tasks.create_task(sample(board, load, samples_file, over))
-        await inject_faults(board, seconds, pause_s)
-        over.set()
-    await heal_all(board)
+        tasks.create_task(target.watch(stop))
+        tasks.create_task(sample(target, load, samples_file, stop))
+        await inject_faults(target, seconds, pause_s)
+        stop.set()
+    await heal_all(target)
     await asyncio.to_thread(load.communicate, timeout=FINAL_CHECK_S_MAX)
     if load.returncode != 0:
-        board.recorder.finding("the load found something broken; see its output above")
+        target.recorder.finding("a check in the load process failed; see its output above")
     try:
-        await asyncio.to_thread(harness.await_agreement, board.playground)
+        await asyncio.to_thread(harness.await_agreement, target.playground)
     except AssertionError as error:
-        board.recorder.finding(f"the replicas do not agree: {error}")
+        target.recorder.finding(f"the replicas do not agree: {error}")
 
 
 def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
@@ -211,22 +216,22 @@ def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
         (directory / "history.jsonl").open("w", buffering=1) as history_file,
         (directory / "samples.jsonl").open("w", buffering=1) as samples_file,
         closing(
-            Board(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))
-        ) as board,
+            FaultTarget(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))
+        ) as target,
         subprocess.Popen(
             [sys.executable, "-m", "tests.nemesis.mixed_load", cluster.directory], stdin=subprocess.PIPE
         ) as load,
     ):
         try:
-            asyncio.run(drive(board, load, samples_file, seconds, pause_s))
+            asyncio.run(drive(target, load, samples_file, seconds, pause_s))
         finally:
             load.kill()
-        board.recorder.end()
+        target.recorder.end()
     samples = [Sample(**json.loads(line)) for line in (directory / "samples.jsonl").read_text().splitlines()]
     trends = growth.trends(samples)
     print(growth.table(trends))
-    failures = [*board.recorder.history.findings, *growth.failures(trends, SURVIVORS)]
-    leads = [one.values.get("shard_leader", 0) > 0 for one in samples if one.process == "n1"]
+    failures = [*target.recorder.history.findings, *growth.failures(trends, SURVIVORS)]
+    leads = [item.values.get("shard_leader", 0) > 0 for item in samples if item.process == "n1"]
     if sum(leads) < LEADING_SHARE_MIN * len(leads):
         failures.append(f"n1 led a shard in only {sum(leads)} of {len(leads)} samples")
     return failures

@@ -1,9 +1,11 @@
-"""What the nemesis can do to nodes: to processes by signals, to network, disks and clocks by the nodes' own fault service.
+"""The process, network, disk and clock faults of the nemesis, with one class for each kind.
 
-Owns one class for each kind of fault: what it draws from the seed, how it begins and how it ends. Never decides when.
+Process faults use signals. The others use the nodes' fault injection service. nemesis.py decides when each
+fault runs.
 
-Invariants: a process fault holds its nodes' locks from its beginning to its end, so that nobody else starts or ends them
-meanwhile; every fault ends by itself within its duration, an injected one also where its end cannot be delivered.
+Invariants:
+- A process fault holds its nodes' locks throughout, so no other task starts or stops those nodes.
+- Every fault ends by itself. An injected fault expires even if the request to heal it is lost.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ from kvctl.remote.probe import ClusterProbe
 from .record import Recorder
 
 STOPPING_S = 1.5
-"""For a node whose disk failed to come to its end."""
+"""The time that a node gets to exit after its disk has failed."""
 
 
-class Board:
-    """The nodes, as the faults see them."""
+class FaultTarget:
+    """The cluster under test, with the operations and locks that the faults share."""
 
     def __init__(self, playground: Playground, recorder: Recorder) -> None:
         self.playground = playground
@@ -36,9 +38,9 @@ class Board:
         self.addresses: Mapping[str, str] = {node.name: node.address for node in playground.nodes}
         self.locks = {name: asyncio.Lock() for name in self.addresses}
         self.disks = asyncio.Lock()
-        """Held by who takes data away, until they are back, or elsewhere."""
+        """Held by a fault that removes data, until the data is restored or replicated elsewhere."""
         self.members = {name: name for name in self.addresses}
-        """What the cluster calls each node: one that was replaced has another name."""
+        """The member name of each node, which changes when the node is replaced."""
         self._client = faults.FaultClient(timeout_s=2.0)
 
     def close(self) -> None:
@@ -46,7 +48,7 @@ class Board:
         self._client.close()
 
     async def inject(self, name: str, fault: fault_pb2.InjectedFault, for_s: float) -> str:
-        """Begin a fault of one node: its id; empty: the node could not be asked."""
+        """Inject a fault into a node. Return the fault's id, or "" if the request failed."""
         if fault.HasField("link"):
             fault.link.peer = self.members.get(fault.link.peer, fault.link.peer)
         try:
@@ -55,40 +57,40 @@ class Board:
             return ""
 
     async def heal(self, name: str, fault_id: str = "") -> None:
-        """End one fault of a node, or all; where it cannot be asked it forgets them by itself."""
+        """Heal one or all faults of a node. If the node is unreachable, they expire by themselves."""
         try:
             await asyncio.to_thread(self._client.heal, self.addresses[name], fault_id)
         except CliError:
             pass
 
     async def leader(self, shard: int) -> str:
-        """Who leads a shard, as most nodes say; empty: nobody says."""
+        """Return the leader of a shard according to most nodes, or "" if no node knows one."""
 
-        def ask() -> str:
+        def query() -> str:
             with ClusterProbe(self.addresses) as probe:
                 views = probe.topology(self.addresses, timeout_s=0.5)
             named = [view.shards[shard].leader for view in views.values() if view.shards[shard].leader]
             return max(named, key=named.count) if named else ""
 
-        return await asyncio.to_thread(ask)
+        return await asyncio.to_thread(query)
 
     async def start(self, name: str) -> None:
-        """Start a node; that it does not come up is a finding."""
+        """Start a node, and record a finding if it does not come up."""
         try:
             await asyncio.to_thread(self.playground.start, name)
         except PlaygroundError as error:
-            self.recorder.finding(f"{name} does not start: {error}\n{error.log_tail}")
+            self.recorder.finding(f"{name} failed to start: {error}\n{error.log_tail}")
 
-    async def watch(self, over: asyncio.Event) -> None:
-        """A node that ends though nobody ended it is a finding."""
-        while not over.is_set():
+    async def watch(self, stop: asyncio.Event) -> None:
+        """Restart any node that exits unexpectedly and record a finding, until `stop` is set."""
+        while not stop.is_set():
             for name, lock in self.locks.items():
                 if lock.locked():
                     continue
                 async with lock:
                     if self.playground.node(name).state == "died":
-                        words = self.playground.log_tail(name, 8)
-                        self.recorder.finding(f"{name} died by itself; the end of its log:\n{words}")
+                        log_tail = self.playground.log_tail(name, 8)
+                        self.recorder.finding(f"{name} exited unexpectedly; the end of its log:\n{log_tail}")
                         await self.start(name)
             await asyncio.sleep(0.5)
 
@@ -104,261 +106,267 @@ class Fault:
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Whom it hits, and for how long: from the seed alone."""
+        """Choose the affected nodes and the duration, using only `rng`."""
         raise NotImplementedError
 
-    async def run(self, board: Board, number: int) -> None:
-        """From its beginning to its end."""
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Start the fault, wait for its duration, and end it."""
         raise NotImplementedError
 
-    def _begins(self, board: Board, number: int) -> None:
-        board.recorder.fault(self.kind, number, "begin", self.nodes, _words(self.facts))
+    def _record_begin(self, target: FaultTarget, number: int) -> None:
+        target.recorder.fault(self.kind, number, "begin", self.nodes, _describe(self.facts))
 
-    def _ends(self, board: Board, number: int) -> None:
-        board.recorder.fault(self.kind, number, "end", self.nodes)
+    def _record_end(self, target: FaultTarget, number: int) -> None:
+        target.recorder.fault(self.kind, number, "end", self.nodes)
 
 
-def _words(facts: Mapping[str, Any]) -> str:
+def _describe(facts: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} {value}" for name, value in facts.items())
 
 
 def minority(names: Sequence[str]) -> int:
-    """How many nodes may be gone while a majority of every shard's replicas is there."""
+    """Return the number of nodes that the "minority" faults take down at once."""
     return (min(len(names), 3) - 1) // 2 if len(names) < 5 else 2
 
 
-# --- processes ---------------------------------------------------------------------------------------------------------
+# ---- process faults ----
 
 
 class ProcessFault(Fault):
-    """Its nodes are this fault's own until it ends."""
+    """A fault that has exclusive control of its nodes' processes until it ends."""
 
-    async def run(self, board: Board, number: int) -> None:
-        """Waits for whoever else has one of its nodes."""
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Lock the nodes, waiting for other faults if necessary, and then run the fault."""
         async with AsyncExitStack() as stack:
             for name in sorted(self.nodes):
-                await stack.enter_async_context(board.locks[name])
-            self._begins(board, number)
+                await stack.enter_async_context(target.locks[name])
+            self._record_begin(target, number)
             try:
-                await self.strike(board)
+                await self.apply(target)
                 await asyncio.sleep(self.duration_s)
             finally:
-                await self.mend(board)
-                self._ends(board, number)
+                await self.revert(target)
+                self._record_end(target, number)
 
-    async def strike(self, board: Board) -> None:
-        """What happens."""
+    async def apply(self, target: FaultTarget) -> None:
+        """Apply the fault."""
         raise NotImplementedError
 
-    async def mend(self, board: Board) -> None:
-        """Start them again."""
-        await asyncio.gather(*map(board.start, self.nodes))
+    async def revert(self, target: FaultTarget) -> None:
+        """Start the nodes again."""
+        await asyncio.gather(*map(target.start, self.nodes))
 
 
 class Kill(ProcessFault):
-    """`kill -9` of one node."""
+    """Kills one node with SIGKILL."""
 
     kind: ClassVar[str] = "kill"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Dead for a moment, or for longer than a leader's election takes."""
+        """Choose a downtime that may be shorter or longer than an election."""
         return cls([rng.choice(names)], rng.choice((0.0, rng.uniform(0.0, 1.0), rng.uniform(1.0, 6.0))))
 
-    async def strike(self, board: Board) -> None:
-        """All of them at once."""
-        await asyncio.to_thread(board.playground.kill_all, self.nodes)
+    async def apply(self, target: FaultTarget) -> None:
+        """Kill all affected nodes at once."""
+        await asyncio.to_thread(target.playground.kill_all, self.nodes)
 
 
 class KillMinority(Kill):
-    """`kill -9` of as many nodes as may be gone, at once."""
+    """Kills a minority of the nodes at once with SIGKILL."""
 
     kind: ClassVar[str] = "kill-minority"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Of three nodes this is one."""
+        """Choose a minority, which is one node in a cluster of three."""
         return cls(rng.sample(list(names), minority(names)), rng.uniform(0.0, 6.0))
 
 
 class KillAll(Kill):
-    """`kill -9` of all nodes at once."""
+    """Kills all nodes at once with SIGKILL."""
 
     kind: ClassVar[str] = "kill-all"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """They start together again."""
+        """Choose a short downtime, after which the nodes restart together."""
         return cls(list(names), rng.uniform(0.0, 1.5))
 
 
 class Pause(ProcessFault):
-    """SIGSTOP, later SIGCONT: the node keeps its connections and its leases, and knows nothing of the time between."""
+    """Freezes a node with SIGSTOP. It resumes with its connections and leases, unaware of the pause."""
 
     kind: ClassVar[str] = "pause"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Shorter and longer than elections and time-outs."""
+        """Choose a pause that may be shorter or longer than elections and timeouts."""
         return cls([rng.choice(names)], rng.choice((rng.uniform(0.1, 1.0), rng.uniform(1.0, 6.0))))
 
-    async def strike(self, board: Board) -> None:
-        """Stop."""
-        await asyncio.to_thread(board.playground.pause, self.nodes[0])
+    async def apply(self, target: FaultTarget) -> None:
+        """Send SIGSTOP."""
+        await asyncio.to_thread(target.playground.pause, self.nodes[0])
 
-    async def mend(self, board: Board) -> None:
-        """Go on."""
-        await asyncio.to_thread(board.playground.resume, self.nodes[0])
+    async def revert(self, target: FaultTarget) -> None:
+        """Send SIGCONT."""
+        await asyncio.to_thread(target.playground.resume, self.nodes[0])
 
 
 class Restart(ProcessFault):
-    """SIGTERM, and a start: a node that does not end within the time it is given is a finding."""
+    """Restarts a node with SIGTERM. A node that does not exit in time is a finding."""
 
     kind: ClassVar[str] = "restart"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Down for a moment."""
+        """Choose one node and a short downtime."""
         return cls([rng.choice(names)], rng.uniform(0.0, 2.0))
 
-    async def strike(self, board: Board) -> None:
-        """Stop gracefully."""
+    async def apply(self, target: FaultTarget) -> None:
+        """Stop the node gracefully, or kill it if that fails."""
         try:
-            await asyncio.to_thread(board.playground.stop_all, self.nodes)
+            await asyncio.to_thread(target.playground.stop_all, self.nodes)
         except PlaygroundError as error:
-            board.recorder.finding(f"SIGTERM does not end a node: {error}\n{error.log_tail}")
-            await asyncio.to_thread(board.playground.kill_all, self.nodes)
+            target.recorder.finding(f"a node did not exit after SIGTERM: {error}\n{error.log_tail}")
+            await asyncio.to_thread(target.playground.kill_all, self.nodes)
 
 
 class DiskFail(ProcessFault):
-    """The next sync of the log fails: the node must stop by itself, and is started again."""
+    """Fails the next WAL sync. The node must exit by itself and is then restarted."""
 
     kind: ClassVar[str] = "disk-fail"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """There are writes all the time, so the next sync is soon."""
+        """Choose a short duration, which is enough because the workloads write constantly."""
         return cls([rng.choice(names)], rng.uniform(1.0, 3.0))
 
-    async def strike(self, board: Board) -> None:
-        """Break the disk."""
-        await board.inject(self.nodes[0], faults.disk_fault(fail=True), self.duration_s + 1.0)
+    async def apply(self, target: FaultTarget) -> None:
+        """Inject the disk failure."""
+        await target.inject(self.nodes[0], faults.disk_fault(fail=True), self.duration_s + 1.0)
 
-    async def mend(self, board: Board) -> None:
-        """A node that survived (it synced nothing) loses the fault; one that stopped starts again."""
-        await board.heal(self.nodes[0])
+    async def revert(self, target: FaultTarget) -> None:
+        """Heal the node if it survived because it synced nothing, and restart it otherwise."""
+        await target.heal(self.nodes[0])
         await asyncio.sleep(STOPPING_S)
-        await board.start(self.nodes[0])
+        await target.start(self.nodes[0])
 
 
-# --- network, disk, clock ----------------------------------------------------------------------------------------------
+# ---- network, disk and clock faults ----
 
 
 class InjectedFault(Fault):
-    """Faults that nodes inject into themselves; a restart of the node ends them, too."""
+    """A fault that runs in the nodes' fault injection service. Restarting a node also clears it."""
 
-    async def run(self, board: Board, number: int) -> None:
-        """Inject everywhere at once, wait, heal."""
-        wanted = await self.injections(board)
-        self._begins(board, number)
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Inject the fault into all affected nodes at once, wait, and heal it."""
+        wanted = await self.injections(target)
+        self._record_begin(target, number)
         for_s = self.duration_s + 2.0
-        ids = await asyncio.gather(*(board.inject(name, fault, for_s) for name, fault in wanted))
-        if unreached := sorted({name for (name, _), one in zip(wanted, ids, strict=True) if not one}):
-            board.recorder.fault(
-                self.kind, number, "note", unreached, "could not be asked: the fault is not there"
+        ids = await asyncio.gather(*(target.inject(name, fault, for_s) for name, fault in wanted))
+        if unreached := sorted(
+            {name for (name, _), fault_id in zip(wanted, ids, strict=True) if not fault_id}
+        ):
+            target.recorder.fault(
+                self.kind, number, "note", unreached, "the request to inject the fault failed"
             )
         try:
             await asyncio.sleep(self.duration_s)
         finally:
             await asyncio.gather(
-                *(board.heal(name, one) for (name, _), one in zip(wanted, ids, strict=True) if one)
+                *(
+                    target.heal(name, fault_id)
+                    for (name, _), fault_id in zip(wanted, ids, strict=True)
+                    if fault_id
+                )
             )
-            self._ends(board, number)
+            self._record_end(target, number)
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """(node, fault) for each one."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Return the (node name, fault) pairs to inject."""
         raise NotImplementedError
 
 
-def _cuts(left: Iterable[str], right: Iterable[str]) -> list[tuple[str, fault_pb2.InjectedFault]]:
-    """Nothing passes between the two sides: both ends of each link are cut, so that forwarded requests are, too."""
+def _partition(left: Iterable[str], right: Iterable[str]) -> list[tuple[str, fault_pb2.InjectedFault]]:
+    """Return faults that drop all traffic between two sides, at both ends to cover forwarded requests."""
     right = list(right)
     return [pair for a in left for b in right for pair in ((a, faults.cut(b)), (b, faults.cut(a)))]
 
 
 class Partition(InjectedFault):
-    """Two sides that do not hear each other."""
+    """Splits the nodes into two sides that cannot reach each other."""
 
     kind: ClassVar[str] = "partition"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """`nodes` are the smaller side."""
+        """Choose the smaller side, which becomes `nodes`."""
         side = rng.sample(list(names), rng.randint(1, len(names) // 2))
         return cls(sorted(side), rng.uniform(1.0, 8.0))
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Every link between the sides."""
-        return _cuts(self.nodes, [name for name in board.addresses if name not in self.nodes])
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Drop all traffic between the sides."""
+        return _partition(self.nodes, [name for name in target.addresses if name not in self.nodes])
 
 
 class IsolateLeader(Partition):
-    """A shard's leader hears nobody. Who that is the seed does not know."""
+    """Isolates the current leader of a shard. The seed determines the shard but not the node."""
 
     kind: ClassVar[str] = "isolate-leader"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """A shard, and a node in case that it has no leader."""
+        """Choose a shard, and a fallback node in case the shard has no leader."""
         return cls([rng.choice(names)], rng.uniform(2.0, 8.0), {"shard": rng.randrange(1 << 16)})
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """The leader is looked up now."""
-        self.facts["shard"] %= board.playground.shards
-        self.nodes = [await board.leader(self.facts["shard"]) or self.nodes[0]]
-        return await super().injections(board)
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Look up the current leader and drop all traffic between it and the other nodes."""
+        self.facts["shard"] %= target.playground.shards
+        self.nodes = [await target.leader(self.facts["shard"]) or self.nodes[0]]
+        return await super().injections(target)
 
 
 class OneWay(InjectedFault):
-    """One node's messages to another get lost; the other's arrive."""
+    """Drops the messages from one node to another, but not those in the opposite direction."""
 
     kind: ClassVar[str] = "one-way"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """From the first to the second."""
+        """Choose the sender and the receiver, in that order."""
         return cls(rng.sample(list(names), 2), rng.uniform(1.0, 8.0))
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Cut where they leave."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Drop the messages at the sender."""
         return [(self.nodes[0], faults.cut(self.nodes[1], direction="out"))]
 
 
 class Bridge(InjectedFault):
-    """Two sides that do not hear each other, and one node that hears both."""
+    """Splits the nodes into two sides that cannot reach each other, and one node that reaches both."""
 
     kind: ClassVar[str] = "bridge"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """`nodes` begins with the bridge; then come the left side and the right one."""
+        """Order `nodes` as the bridge, then the left side, then the right side."""
         order = rng.sample(list(names), len(names))
         return cls(order, rng.uniform(1.0, 8.0), {"bridge": order[0]})
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Every link between the sides."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Drop all traffic between the sides."""
         others = self.nodes[1:]
-        return _cuts(others[: len(others) // 2], others[len(others) // 2 :])
+        return _partition(others[: len(others) // 2], others[len(others) // 2 :])
 
 
 class BadLinks(InjectedFault):
-    """One node's links are slow, and lose some."""
+    """Adds delay and message loss to the links of one node."""
 
     kind: ClassVar[str] = "links"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Slow, lossy, or both."""
+        """Choose the node, the loss rate, the delay and the jitter."""
         facts = {
             "loss": rng.choice((0.0, 0.05, 0.3)),
             "delay_ms": rng.choice((5, 50, 300)),
@@ -366,49 +374,49 @@ class BadLinks(InjectedFault):
         }
         return cls([rng.choice(names)], rng.uniform(1.0, 8.0), facts)
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """To and from all peers."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Degrade the links to and from all peers."""
         return [(self.nodes[0], faults.link_fault(**self.facts))]
 
 
 class DiskFull(InjectedFault):
-    """Nothing can be reserved on the log's disk."""
+    """Makes space allocations on a node's WAL disk fail."""
 
     kind: ClassVar[str] = "disk-full"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """One node's."""
+        """Choose one node."""
         return cls([rng.choice(names)], rng.uniform(1.0, 6.0))
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Full."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Inject the full disk."""
         return [(self.nodes[0], faults.disk_fault(full=True))]
 
 
 class DiskSlow(InjectedFault):
-    """Writes and syncs of the log take longer."""
+    """Delays a node's WAL writes and syncs."""
 
     kind: ClassVar[str] = "disk-slow"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """From a tired disk to one that hangs."""
+        """Choose a delay that ranges from a slow disk to a nearly hung one."""
         return cls([rng.choice(names)], rng.uniform(1.0, 6.0), {"delay_ms": rng.choice((5, 50, 500, 2000))})
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Slow."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Inject the delay."""
         return [(self.nodes[0], faults.disk_fault(delay_ms=self.facts["delay_ms"]))]
 
 
 class Clock(InjectedFault):
-    """One node's wall clock is wrong."""
+    """Skews the wall clock of one node."""
 
     kind: ClassVar[str] = "clock"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Within what is tolerated, beyond it, or at another speed."""
+        """Choose a clock rate, and an offset within or beyond the maximum clock skew."""
         offset_ms = rng.choice((-60_000, -2_000, -300, 300, 2_000, 60_000, 0))
         return cls(
             [rng.choice(names)],
@@ -416,8 +424,8 @@ class Clock(InjectedFault):
             {"offset_ms": offset_ms, "rate": rng.choice((0.9, 1.0, 1.1))},
         )
 
-    async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
-        """Wrong."""
+    async def injections(self, target: FaultTarget) -> list[tuple[str, fault_pb2.InjectedFault]]:
+        """Inject the offset and the rate."""
         return [(self.nodes[0], faults.clock_fault(**self.facts))]
 
 

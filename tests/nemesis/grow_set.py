@@ -1,7 +1,7 @@
-"""A set that only grows: each element is a key of its own, and a read lists them.
+"""The grow-only set workload, in which each element is a key and a read lists the keys.
 
-What an element's client was told decides: an acknowledged one is in every list from then on, a refused one in none, and what
-nobody knows may turn up, and then stays. Sets with an even number live in one shard, the others in all of them.
+An acknowledged element must be in every later read, and a rejected one in none. An element with an unknown
+outcome may appear, and must then stay. Even-numbered sets are in one shard, and the others span all shards.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from .workload import FINAL_TIMEOUT_S, Client, Failure, Workload
 
 
 class GrowSet(Workload):
-    """Adds, and lists of everything."""
+    """Adds elements to sets and lists them."""
 
     name: ClassVar[str] = "set"
 
     def prefix(self, number: int) -> str:
-        """Of the keys of one set."""
+        """Return the key prefix of a set."""
         return f"set/{{{number}}}/" if number % 2 == 0 else f"set/{number}/"
 
     async def step(self, client: Client) -> None:
-        """An element is added; now and then all are listed."""
+        """Add an element, or occasionally list the set."""
         prefix = self.prefix(self.rotation.next())
         timeout = client.timeout()
         if client.rng.random() < 0.1:
@@ -33,7 +33,9 @@ class GrowSet(Workload):
             return
         op = self.invoke(client.name, "add", prefix, client.unique(), timeout=timeout)
         call = client.kv.put(prefix + op.value, "x", timeout=timeout)
-        await self.settle(op, call, lambda answer: {"revision": answer.revision, "node": answer.served.node})
+        await self.record_outcome(
+            op, call, lambda answer: {"revision": answer.revision, "node": answer.served.node}
+        )
 
     async def _read(self, client: Client, prefix: str, timeout: float, *, final: bool = False) -> Op:
         op = self.invoke(client.name, "read", prefix, timeout=timeout, final=final)
@@ -44,14 +46,14 @@ class GrowSet(Workload):
                 async for item in client.kv.range(prefix=prefix, timeout=timeout)
             ]
 
-        def took(elements: list[str]) -> dict[str, Any]:
+        def to_fields(elements: list[str]) -> dict[str, Any]:
             return {"value": elements}
 
-        await self.settle(op, listed(), took, reads=True)
+        await self.record_outcome(op, listed(), to_fields, reads=True)
         return op
 
     async def finish(self, client: Client) -> None:
-        """Every set of the run is listed once more."""
+        """List every set once more."""
         slots = asyncio.Semaphore(4)
 
         async def read(prefix: str) -> None:
@@ -59,13 +61,13 @@ class GrowSet(Workload):
                 return (await self._read(client, prefix, FINAL_TIMEOUT_S, final=True)).outcome is Outcome.OK
 
             async with slots:
-                await self.retry_finally(once, f"a list of {prefix}")
+                await self.retry_final_read(once, f"a list of {prefix}")
 
         await asyncio.gather(*map(read, dict.fromkeys(op.key for op in self.recorder.history.of(self.name))))
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:
-        """Each list against what was acknowledged, refused, or seen before it began."""
+        """Check each read against the elements that were acknowledged, rejected or seen before it began."""
         sets: dict[str, list[Op]] = {}
         for op in history.of(cls.name):
             sets.setdefault(op.key, []).append(op)
@@ -76,7 +78,7 @@ def _check_set(prefix: str, ops: list[Op]) -> list[Failure]:
     failures: dict[str, Failure] = {}
     adds = {op.value: op for op in ops if op.op == "add"}
     certain: dict[str, Op] = {}
-    """Element -> the operation that proves that it is there for good."""
+    """For each element, the operation that proves that it must be in all later reads."""
 
     def fail(element: str, rule: str, message: str) -> None:
         failures.setdefault(f"{element} {rule}", Failure("set", prefix + element, rule, message))
@@ -105,8 +107,8 @@ def _check_set(prefix: str, ops: list[Op]) -> list[Failure]:
         for element in op.value:
             add = adds.get(element)
             if add is None or add.invoked > (op.answered or 0):
-                fail(element, "an element was added by somebody", str(op))
+                fail(element, "a listed element was added", str(op))
             elif add.outcome is Outcome.FAILED:
-                fail(element, "what was definitely refused did happen", f"{add}\n  is in {op}")
+                fail(element, "a definitely failed write took effect", f"{add}\n  is in {op}")
             certain.setdefault(element, op)
     return list(failures.values())

@@ -1,7 +1,8 @@
-"""Decides from the samples of an endurance run whether memory, threads, descriptors and disk use level off.
+"""Decides from an endurance run's samples whether memory, threads, descriptors and disk use level off.
 
-A restart resets most of these, so each process is judged on its own. After its warm-up, the median of the last third of its
-samples is compared with the median of the first third. Medians ignore the peaks that backups and snapshots cause.
+A restart resets most of these, so each process is evaluated separately. After its warm-up, the median of the
+last third of its samples is compared with the median of the first third. Medians ignore the peaks that
+backups and snapshots cause.
 """
 
 from __future__ import annotations
@@ -13,13 +14,13 @@ from statistics import median
 MIB = 1024 * 1024
 WARM_UP_S = 15 * 60.0
 """The time in which the bounded caches of a process fill."""
-JUDGED_S_MIN = 10 * 60.0
-"""A process is judged only if it was sampled for this long after its warm-up."""
+EVALUATED_S_MIN = 10 * 60.0
+"""A process is evaluated only if it was sampled for this long after its warm-up."""
 
 
 @dataclass(frozen=True)
 class Resource:
-    """A sampled quantity, and the growth that counts as noise: `allowance` or `allowance_share` of it, whichever is more."""
+    """A sampled quantity. Growth up to `allowance`, or `allowance_share` of it if more, counts as noise."""
 
     label: str
     allowance: float
@@ -38,7 +39,7 @@ RESOURCES: Mapping[str, Resource] = {
 
 @dataclass(frozen=True)
 class Sample:
-    """The measurements of one process at one time. `values` may hold more than `RESOURCES`, for diagnosis."""
+    """The measurements of one process at one time. `values` may hold extra metrics for diagnosis."""
 
     at_s: float
     process: str
@@ -48,7 +49,7 @@ class Sample:
 
 @dataclass(frozen=True)
 class Trend:
-    """The medians of one resource of one process, in the first and the last third of the time after its warm-up."""
+    """The medians of one resource of one process in the first and last third of the time after warm-up."""
 
     process: str
     pid: int
@@ -66,7 +67,7 @@ class Trend:
 
 
 def trends(samples: Iterable[Sample]) -> list[Trend]:
-    """Return the trend of each resource of each process that ran long enough. The samples must be in the order of time."""
+    """Return the trend of each resource of each process that ran long enough. `samples` must be in order."""
     processes: dict[tuple[str, int], list[Sample]] = {}
     for sample in samples:
         processes.setdefault((sample.process, sample.pid), []).append(sample)
@@ -75,7 +76,7 @@ def trends(samples: Iterable[Sample]) -> list[Trend]:
         warm = [sample for sample in own if sample.at_s >= own[0].at_s + WARM_UP_S]
         for name, resource in RESOURCES.items():
             measured = [sample for sample in warm if name in sample.values]
-            if len(measured) >= 3 and measured[-1].at_s - measured[0].at_s >= JUDGED_S_MIN:
+            if len(measured) >= 3 and measured[-1].at_s - measured[0].at_s >= EVALUATED_S_MIN:
                 values = [sample.values[name] for sample in measured]
                 third = len(values) // 3
                 found.append(
@@ -87,26 +88,27 @@ def trends(samples: Iterable[Sample]) -> list[Trend]:
 
 
 def failures(found: Sequence[Trend], required: Iterable[str]) -> list[str]:
-    """Return a sentence for each resource that grows, and for each `required` process that could not be judged."""
-    minutes = (WARM_UP_S + JUDGED_S_MIN) / 60
-    judged = {trend.process for trend in found}
+    """Return a message for each growing resource and for each `required` process with too few samples."""
+    minutes = (WARM_UP_S + EVALUATED_S_MIN) / 60
+    evaluated = {trend.process for trend in found}
     return [
-        f"{name} was not judged: that needs {minutes:.0f} minutes of samples"
+        f"{name} was not evaluated: that needs {minutes:.0f} minutes of samples"
         for name in required
-        if name not in judged
+        if name not in evaluated
     ] + [
-        f"{one.process} (pid {one.pid}): {one.resource.label} grew from {_shown(one, one.early)} to {_shown(one, one.late)}"
-        for one in found
-        if one.grows
+        f"{trend.process} (pid {trend.pid}): {trend.resource.label} "
+        f"grew from {_format(trend, trend.early)} to {_format(trend, trend.late)}"
+        for trend in found
+        if trend.grows
     ]
 
 
 def table(found: Sequence[Trend]) -> str:
-    """Format the trends as a Markdown table with one row per process. A cell reads "early → late (peak)"."""
+    """Format the trends as a Markdown table with a row per process and "early → late (peak)" cells."""
     rows: dict[tuple[str, int], dict[Resource, str]] = {}
-    for one in found:
-        cell = f"{_shown(one, one.early)} → {_shown(one, one.late)} ({_shown(one, one.peak)})"
-        rows.setdefault((one.process, one.pid), {})[one.resource] = cell
+    for trend in found:
+        cell = f"{_format(trend, trend.early)} → {_format(trend, trend.late)} ({_format(trend, trend.peak)})"
+        rows.setdefault((trend.process, trend.pid), {})[trend.resource] = cell
     lines = [
         ["process", *(resource.label for resource in RESOURCES.values())],
         ["---"] * (1 + len(RESOURCES)),
@@ -118,5 +120,5 @@ def table(found: Sequence[Trend]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def _shown(trend: Trend, value: float) -> str:
+def _format(trend: Trend, value: float) -> str:
     return f"{value:.0f}" if trend.resource.unit == 1 else f"{value / trend.resource.unit:.1f}"

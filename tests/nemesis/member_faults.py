@@ -1,6 +1,6 @@
-"""What the nemesis can do to the cluster's members: disks that are lost, and shards that must move because of that, or at will.
+"""Membership faults: lost disks, node replacement and draining.
 
-Owns their order: only one of these at a time may have taken data away, or what was acknowledged could be on no disk any more.
+Only one of these faults runs at a time. Otherwise an acknowledged write could be lost from every disk.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from typing import Any, ClassVar, Self
 
 from kvctl.playground.cluster import PlaygroundError
 
-from .faults import Board, Fault, ProcessFault, minority
+from .faults import Fault, FaultTarget, ProcessFault, minority
 
 CHANGE_S_MAX = 60.0
-"""Other faults may have taken the majority away that must agree to a change."""
-ASK_AGAIN_S = 0.5
+"""The timeout for a membership change, which may wait while other faults keep a quorum unavailable."""
+RETRY_INTERVAL_S = 0.5
 
 
-async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
-    """What a command answers as JSON, once the cluster takes it; that it never does is a finding."""
+async def kvctl(target: FaultTarget, *arguments: str) -> dict[str, Any]:
+    """Retry kvctl until it succeeds and return its JSON. On timeout, record a finding and return {}."""
     command = [
         sys.executable,
         "-m",
@@ -34,7 +34,7 @@ async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
         "-o",
         "json",
         "--dir",
-        str(board.playground.directory),
+        str(target.playground.directory),
     ]
     began = time.monotonic()
     while True:
@@ -43,127 +43,141 @@ async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
             answer: dict[str, Any] = json.loads(done.stdout)
             return answer
         if time.monotonic() - began > CHANGE_S_MAX:
-            board.recorder.finding(
-                f"kvctl {' '.join(arguments)} fails for {CHANGE_S_MAX:.0f} s: {done.stderr}"
+            target.recorder.finding(
+                f"kvctl {' '.join(arguments)} kept failing for {CHANGE_S_MAX:.0f} s: {done.stderr}"
             )
             return {}
-        await asyncio.sleep(ASK_AGAIN_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-async def await_rest(board: Board) -> None:
-    """Until no shard moves, and none wants to."""
+async def await_rebalanced(target: FaultTarget) -> None:
+    """Wait until no shard is moving or waiting to move."""
     began = time.monotonic()
-    while (now := await kvctl(board, "node", "list")) and (
+    while (now := await kvctl(target, "node", "list")) and (
         now.get("moving") or now.get("waitsFor") or now.get("waits_for")
     ):
         if time.monotonic() - began > CHANGE_S_MAX:
-            board.recorder.finding(f"shards still move after {CHANGE_S_MAX:.0f} s: {now}")
+            target.recorder.finding(f"shards are still moving after {CHANGE_S_MAX:.0f} s: {now}")
             return
-        await asyncio.sleep(ASK_AGAIN_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)
 
 
 class WipeMajority(ProcessFault):
-    """So many nodes come back with empty disks that they are a majority; later the old disks are there again. Meanwhile nobody
-    may answer for the keys that only the others know."""
+    """Restarts a majority of the nodes with empty disks, and later restores their old disks.
+
+    Meanwhile the empty nodes must not serve, because they do not have the data.
+    """
 
     kind: ClassVar[str] = "wipe-majority"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Of three nodes two."""
+        """Choose a majority, which is two nodes in a cluster of three."""
         return cls(rng.sample(list(names), len(names) - minority(names)), rng.uniform(0.5, 3.0))
 
-    async def run(self, board: Board, number: int) -> None:
-        """Not while another disk is gone."""
-        async with board.disks:
-            await super().run(board, number)
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Run the fault once no other fault has removed a disk."""
+        async with target.disks:
+            await super().run(target, number)
 
-    async def strike(self, board: Board) -> None:
-        """They start with nothing."""
-        await asyncio.to_thread(board.playground.kill_all, self.nodes)
+    async def apply(self, target: FaultTarget) -> None:
+        """Kill the nodes, move their data directories aside, and start them again."""
+        await asyncio.to_thread(target.playground.kill_all, self.nodes)
         for name in self.nodes:
-            path = board.playground.node(name).data_path
+            path = target.playground.node(name).data_path
             path.rename(path.with_name("data.aside"))
-        await asyncio.gather(*(self._start_empty(board, name) for name in self.nodes))
+        await asyncio.gather(*(self._start_empty(target, name) for name in self.nodes))
 
-    async def _start_empty(self, board: Board, name: str) -> None:
+    async def _start_empty(self, target: FaultTarget, name: str) -> None:
         try:
-            await asyncio.to_thread(board.playground.start, name)
+            await asyncio.to_thread(target.playground.start, name)
         except PlaygroundError as error:
             if error.goes_on:
                 return
-            board.recorder.finding(f"{name} does not start with an empty disk: {error}\n{error.log_tail}")
+            target.recorder.finding(f"{name} failed to start with an empty disk: {error}\n{error.log_tail}")
         else:
-            board.recorder.finding(f"{name} serves with an empty disk")
+            target.recorder.finding(f"{name} started serving with an empty disk")
 
-    async def mend(self, board: Board) -> None:
-        """The old disks."""
-        await asyncio.to_thread(board.playground.kill_all, self.nodes)
+    async def revert(self, target: FaultTarget) -> None:
+        """Restart the nodes with their old data directories."""
+        await asyncio.to_thread(target.playground.kill_all, self.nodes)
         for name in self.nodes:
-            path = board.playground.node(name).data_path
+            path = target.playground.node(name).data_path
             if (aside := path.with_name("data.aside")).exists():
                 shutil.rmtree(path, ignore_errors=True)
                 aside.rename(path)
-        await super().mend(board)
+        await super().revert(target)
 
 
 class ReplaceDisk(ProcessFault):
-    """A node's disk is lost for good, and the node is replaced. What it alone had acknowledged is gone, as eventual writes with
-    one acknowledgement may be: only for workloads without these."""
+    """Destroys a node's disk and replaces the node.
+
+    Eventual writes that only this node had acknowledged are lost, as their contract allows. The fault
+    therefore runs only with workloads that make no such writes.
+    """
 
     kind: ClassVar[str] = "replace-disk"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Down for a moment."""
+        """Choose one node and a short downtime."""
         return cls([rng.choice(names)], rng.uniform(0.0, 1.0))
 
-    async def run(self, board: Board, number: int) -> None:
-        """Until all copies are there again: the next disk may go then."""
-        async with board.disks:
-            await super().run(board, number)
-            await await_rest(board)
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Run the fault, and hold the disk lock until all replicas have been rebuilt."""
+        async with target.disks:
+            await super().run(target, number)
+            await await_rebalanced(target)
 
-    async def strike(self, board: Board) -> None:
-        """Dead, and the disk gone."""
-        await asyncio.to_thread(board.playground.kill_all, self.nodes)
-        shutil.rmtree(board.playground.node(self.nodes[0]).data_path)
+    async def apply(self, target: FaultTarget) -> None:
+        """Kill the node and delete its data directory."""
+        await asyncio.to_thread(target.playground.kill_all, self.nodes)
+        shutil.rmtree(target.playground.node(self.nodes[0]).data_path)
 
-    async def mend(self, board: Board) -> None:
-        """One command; the node waits for it, or finds it done."""
+    async def revert(self, target: FaultTarget) -> None:
+        """Run `kvctl node replace` and start the node."""
         name = self.nodes[0]
-        await kvctl(board, "node", "replace", name)
+        await kvctl(target, "node", "replace", name)
         try:
-            await asyncio.to_thread(board.playground.start, name, CHANGE_S_MAX, is_invited=True)
+            await asyncio.to_thread(target.playground.start, name, CHANGE_S_MAX, is_invited=True)
         except PlaygroundError as error:
-            board.recorder.finding(f"{name} does not start after it was replaced: {error}\n{error.log_tail}")
-        members = [node["member"]["name"] for node in (await kvctl(board, "node", "list")).get("nodes", ())]
-        board.members[name] = next((one for one in reversed(members) if one.partition("~")[0] == name), name)
+            target.recorder.finding(
+                f"{name} failed to start after its replacement: {error}\n{error.log_tail}"
+            )
+        members = [node["member"]["name"] for node in (await kvctl(target, "node", "list")).get("nodes", ())]
+        target.members[name] = next(
+            (member for member in reversed(members) if member.partition("~")[0] == name), name
+        )
 
 
 class Drain(Fault):
-    """All shards move off a node, and back, while it runs."""
+    """Moves all shards off a running node and then back."""
 
     kind: ClassVar[str] = "drain"
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
-        """Back before everything has gone, or after."""
+        """Choose a duration that may end before or after the drain completes."""
         return cls([rng.choice(names)], rng.uniform(0.0, 6.0))
 
-    async def run(self, board: Board, number: int) -> None:
-        """With fewer copies meanwhile, where there are not enough others."""
-        async with board.disks:
+    async def run(self, target: FaultTarget, number: int) -> None:
+        """Drain the node and add it back, lowering the replication factor meanwhile in a small cluster."""
+        async with target.disks:
             name = self.nodes[0]
-            self._begins(board, number)
+            self._record_begin(target, number)
             await kvctl(
-                board, "node", "drain", name, "--replication-factor", "1" if len(board.addresses) < 4 else "3"
+                target,
+                "node",
+                "drain",
+                name,
+                "--replication-factor",
+                "1" if len(target.addresses) < 4 else "3",
             )
             await asyncio.sleep(self.duration_s)
-            await kvctl(board, "node", "add", name)
-            await kvctl(board, "node", "replication-factor", "3")
-            await await_rest(board)
-            self._ends(board, number)
+            await kvctl(target, "node", "add", name)
+            await kvctl(target, "node", "replication-factor", "3")
+            await await_rebalanced(target)
+            self._record_end(target, number)
 
 
 MEMBER_FAULTS: tuple[type[Fault], ...] = (WipeMajority, ReplaceDisk, Drain)

@@ -1,7 +1,8 @@
-"""The load of an endurance run: a fixed set of keys, and a steady stream of unique keys, leases, locks, watches and clients.
+"""The load of an endurance run: fixed keys and a stream of new keys, leases, locks, watches and clients.
 
-The load is a process of its own and keeps no history, so any growth of that process is the SDK's. Its argument is the directory
-of a cluster. When its standard input closes, it checks the data, and exits with 1 if it has found anything broken.
+The load runs in its own process and keeps no history, so any growth of that process comes from the SDK. Its
+argument is the directory of a cluster. When its standard input closes, it checks the data and exits with 1 if
+any check has failed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ WAIT_S = 5.0
 PROGRESS_INTERVAL_S = 60.0
 
 Step = Callable[[int], Awaitable[None]]
-"""One unit of work. Its argument is a number that no other step gets, from which it makes unique names."""
+"""One unit of work. Its argument is a unique number from which it derives unique names."""
 
 
 class MixedLoad:
@@ -63,20 +64,20 @@ class MixedLoad:
             self._new_client: 0.5,
             self._blocking_client: 0.5,
         }
-        """The most steps per second of each kind. Steps of one kind do not overlap, so a slow cluster gets fewer."""
+        """The maximum steps per second of each kind. A slow cluster gets fewer, as steps do not overlap."""
 
     async def prepare(self) -> None:
         """Create the accounts between which the transactions transfer."""
         await self._kv.txn().then(*(Put(key, str(BALANCE)) for key in ACCOUNT_KEYS)).run(timeout=30)
 
-    async def run(self, over: asyncio.Event) -> None:
-        """Run all steps, one long watch and one mirror until `over` is set."""
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run all steps, one long watch and one mirror until `stop` is set."""
         async with self._kv.mirror("expiring/", timeout=30), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow(over))
+            tasks.create_task(self._follow(stop))
             progress = tasks.create_task(self._print_progress())
             for step, rate in self.rates.items():
-                tasks.create_task(self._repeat(step, rate, over))
-            await over.wait()
+                tasks.create_task(self._repeat(step, rate, stop))
+            await stop.wait()
             progress.cancel()
 
     async def verify(self) -> None:
@@ -99,8 +100,8 @@ class MixedLoad:
 
         await harness.until_async(all_expired, 120, "the expiry of all short-lived keys")
 
-    async def _repeat(self, step: Step, rate: float, over: asyncio.Event) -> None:
-        while not over.is_set():
+    async def _repeat(self, step: Step, rate: float, stop: asyncio.Event) -> None:
+        while not stop.is_set():
             began = time.monotonic()
             try:
                 await step(next(self._numbers))
@@ -109,9 +110,9 @@ class MixedLoad:
                 self.failed[f"{_name(step)}: {type(error).__name__}"] += 1
             await asyncio.sleep(began + 1 / rate - time.monotonic())
 
-    async def _follow(self, over: asyncio.Event) -> None:
+    async def _follow(self, stop: asyncio.Event) -> None:
         async with self._kv.watch(prefix="", previous=True, timeout=30) as changes:
-            while not over.is_set():
+            while not stop.is_set():
                 await changes.next(timeout=1)
 
     async def _print_progress(self) -> None:
@@ -122,14 +123,15 @@ class MixedLoad:
 
     def _report(self, text: str) -> None:
         self.findings += 1
-        print(f"BROKEN: {text}", flush=True)
+        print(f"FAILED: {text}", flush=True)
 
     def _check(self, key: str, acknowledged: int, text: str | None) -> None:
         if int((text or "0").split()[0]) < acknowledged:
             self._report(f"{key} holds {text!r:.20}, although write {acknowledged} was acknowledged")
 
     async def _strong_write(self, number: int) -> None:
-        # A write with an unknown outcome may take effect after a later one. The comparison keeps it from undoing that one.
+        # A write with an unknown outcome may take effect after a later one. The comparison keeps it from
+        # overwriting the later write.
         key = f"strong/{random.randrange(KEYS)}"
         old = await self._kv.get(key)
         await self._kv.put(key, f"{number} {PADDING}", if_revision=old.revision if old else 0)
@@ -201,9 +203,8 @@ class MixedLoad:
 
     async def _new_client(self, number: int) -> None:
         async with harness.connect(self._cluster) as kv:
-            await kv.watch(
-                f"expiring/client/{number}"
-            ).__aenter__()  # Closing the client must end this watch.
+            # Closing the client must end this watch.
+            await kv.watch(f"expiring/client/{number}").__aenter__()
             await kv.put(f"expiring/client/{number}", "", ttl=TTL_S)
 
     async def _blocking_client(self, number: int) -> None:
@@ -222,14 +223,14 @@ def _name(step: Step) -> str:
 
 async def main(cluster: Playground) -> int:
     """Run the load until standard input closes, check the data, and return the exit code."""
-    over = asyncio.Event()
+    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_reader(sys.stdin, over.set)
+    loop.add_reader(sys.stdin, stop.set)
     with harness.connect_sync(cluster) as blocking:
         async with harness.connect(cluster) as kv:
             load = MixedLoad(cluster, kv, blocking)
             await load.prepare()
-            await load.run(over)
+            await load.run(stop)
             loop.remove_reader(sys.stdin)
             print(
                 f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}",

@@ -1,7 +1,7 @@
-"""When the nemesis does what: a schedule drawn from the seed, and its execution.
+"""Generates the fault schedule from a seed and executes it.
 
-Owns the times. Faults overlap; there are quiet times in between, so that the cluster gets somewhere. What the seed decides does
-not depend on how fast the machine is; whether two faults that want the same process follow one another closely does.
+Faults may overlap, and quiet periods let the cluster make progress. The schedule does not depend on the speed
+of the machine. The actual timing does, because faults on the same process wait for each other.
 """
 
 from __future__ import annotations
@@ -11,20 +11,20 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from .faults import Board, Fault
+from .faults import Fault, FaultTarget
 from .kinds import FAULTS, WEIGHTS
 
 PAUSE_S_MEAN = 3.5
-"""From the beginning of one fault to that of the next."""
+"""The mean time from the start of one fault to the start of the next."""
 QUIET_S = (2.0, 6.0)
 QUIET_SHARE = 0.2
-"""After so many of the faults there is a quiet time."""
+"""The fraction of faults that are followed by a quiet period."""
 FIRST_S = 1.5
 
 
 @dataclass(frozen=True)
 class Planned:
-    """A fault of the schedule, seconds after the nemesis begins."""
+    """A scheduled fault, which starts `at_s` seconds after the nemesis does."""
 
     number: int
     at_s: float
@@ -32,7 +32,7 @@ class Planned:
 
 
 def schedule(seed: str, seconds: float, names: Sequence[str], kinds: Sequence[str]) -> list[Planned]:
-    """All faults of a run. None begins in the last seconds: they are for those that are there."""
+    """Return all faults of a run. No fault starts in the last second."""
     rng = random.Random(f"{seed}/nemesis")
     planned: list[Planned] = []
     at_s = FIRST_S
@@ -46,28 +46,28 @@ def schedule(seed: str, seconds: float, names: Sequence[str], kinds: Sequence[st
     return planned
 
 
-async def execute(board: Board, planned: Sequence[Planned], over: asyncio.Event) -> None:
-    """Run a schedule until it is done, or `over`; returns when everything that began has ended."""
+async def execute(target: FaultTarget, planned: Sequence[Planned], stop: asyncio.Event) -> None:
+    """Start the scheduled faults until `stop` is set, and return once all started faults have ended."""
     began = asyncio.get_running_loop().time()
 
-    async def one(plan: Planned) -> None:
+    async def run_when_due(plan: Planned) -> None:
         wait_s = began + plan.at_s - asyncio.get_running_loop().time()
         try:
-            await asyncio.wait_for(over.wait(), max(0.0, wait_s))
+            await asyncio.wait_for(stop.wait(), max(0.0, wait_s))
         except TimeoutError:
-            await plan.fault.run(board, plan.number)
+            await plan.fault.run(target, plan.number)
 
     async with asyncio.TaskGroup() as tasks:
         for plan in planned:
-            tasks.create_task(one(plan))
+            tasks.create_task(run_when_due(plan))
 
 
-async def heal_all(board: Board) -> None:
-    """Whatever is left: all nodes run and have no faults."""
-    for node in board.playground.nodes:
+async def heal_all(target: FaultTarget) -> None:
+    """Resume or start every node that is not running, and heal all injected faults."""
+    for node in target.playground.nodes:
         if node.state == "paused":
-            await asyncio.to_thread(board.playground.resume, node.name)
+            await asyncio.to_thread(target.playground.resume, node.name)
         elif node.state != "running":
-            await board.start(node.name)
-    await asyncio.gather(*(board.heal(name) for name in board.addresses))
-    board.recorder.fault("heal", -1, "note", list(board.addresses), "everything is healed")
+            await target.start(node.name)
+    await asyncio.gather(*(target.heal(name) for name in target.addresses))
+    target.recorder.fault("heal", -1, "note", list(target.addresses), "all faults are healed")

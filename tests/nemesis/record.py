@@ -1,11 +1,11 @@
-"""The history of a run: every operation and every fault, one JSON object a line.
+"""Records and loads the history of a run: every operation and fault, as one JSON object per line.
 
-Owns the shapes, the file, and the order of events. Never judges.
+An operation is written when it completes. Those that never complete are written as unknown at the end. A file
+without its final `end` record is incomplete, because operations may be missing.
 
-Invariants: an operation is recorded when it is answered; those that never were are written as unknown at the end. The order of
-events is the order in which this process saw them (`invoked`, `answered`), not their times, which are for people: `*_at` are
-monotonic seconds since the run began, `*_wall` Unix seconds. A file without its last line, `end`, is not a history: operations
-may be missing.
+Events are ordered by the counters `invoked` and `answered`, which follow the order in which this process
+observed them. Timestamps are only informational: `*_at` is in monotonic seconds since the run began, and
+`*_wall` is in Unix seconds.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from tests.sim.history import Outcome
 
 @dataclass
 class Op:
-    """One operation of one client. What `key` and `value` are is the workload's business; both are text, or JSON."""
+    """One operation of one client. The workload defines the meaning of `key` and `value`."""
 
     id: int
     workload: str
     client: str
     op: str
-    """What was asked: get, put, delete, transfer, audit, add, read, ..."""
+    """The type of operation, such as get, put, delete, transfer, audit, add or read."""
     key: str = ""
     value: Any = None
-    """What was written, or what was read."""
+    """The value that was written or read."""
     expected: int | None = None
-    """Only if the key's revision is this; 0: only if it is absent."""
+    """The revision that a conditional write expects. 0 means that the key must not exist."""
     outcome: Outcome = Outcome.PENDING
     revision: int | None = None
     found: bool | None = None
-    """Of a read: whether there was a value. Of a deletion: whether there was something to delete. None: not told."""
+    """True if a read or delete found a value. None if the response did not say."""
     node: str = ""
-    """Who served or refused it, where that is known."""
+    """The node that served or rejected the operation, if known."""
     note: str = ""
-    """Why it failed, or what is unknown."""
+    """The reason why the operation failed or has an unknown outcome."""
     final: bool = False
-    """Asked after all faults were healed."""
+    """True if the operation was invoked after all faults were healed."""
     invoked: int = 0
     answered: int | None = None
     invoked_at: float = 0.0
@@ -50,13 +50,13 @@ class Op:
     invoked_wall: float = 0.0
     answered_wall: float | None = None
     timeout: float = 0.0
-    """Seconds that it was allowed to take."""
+    """The operation's timeout in seconds."""
     more: dict[str, Any] = field(default_factory=dict)
-    """What only its workload understands."""
+    """Workload-specific data."""
 
     @property
     def is_open(self) -> bool:
-        """Whether nobody knows if it took effect."""
+        """True if it is unknown whether the operation took effect."""
         return self.outcome in (Outcome.PENDING, Outcome.UNKNOWN)
 
     def __str__(self) -> str:
@@ -66,7 +66,10 @@ class Op:
             for name, shown in (("expected", self.expected), ("revision", self.revision))
             if shown
         ]
-        text = f"[{self.invoked_at:.3f}-{end} s, {self.client}] {self.op} {self.key} {_short(self.value)} -> {self.outcome}"
+        text = (
+            f"[{self.invoked_at:.3f}-{end} s, {self.client}] "
+            f"{self.op} {self.key} {_short(self.value)} -> {self.outcome}"
+        )
         return " ".join(
             [text, *facts, *([f"by {self.node}"] if self.node else []), *([self.note] if self.note else [])]
         )
@@ -79,13 +82,13 @@ def _short(value: Any) -> str:
 
 @dataclass(frozen=True)
 class FaultEvent:
-    """A fault began, ended, or something happened on the way."""
+    """The start or end of a fault, or a note about it."""
 
     kind: str
     number: int
-    """The fault's place in the schedule; -1: not a fault of the schedule."""
+    """The fault's index in the schedule, or -1 if the event does not belong to a scheduled fault."""
     event: str
-    """begin, end, or note."""
+    """One of "begin", "end" and "note"."""
     nodes: list[str]
     at: float
     wall: float
@@ -94,23 +97,23 @@ class FaultEvent:
 
 @dataclass
 class History:
-    """A run, as its file has it."""
+    """The contents of a history file."""
 
     header: dict[str, Any] = field(default_factory=dict)
-    """Seed, number of nodes and shards, workloads, kinds of faults."""
+    """The run's parameters: the seed, the numbers of nodes and shards, the workloads and fault kinds."""
     ops: list[Op] = field(default_factory=list)
     faults: list[FaultEvent] = field(default_factory=list)
     findings: list[str] = field(default_factory=list)
-    """What was found broken while the run went on: a node that died by itself, a shard without progress."""
+    """Failures detected during the run, such as a crashed node or a shard that made no progress."""
     complete: bool = False
 
     def of(self, workload: str) -> list[Op]:
-        """The operations of a workload, in the order of invocation."""
+        """Return the operations of a workload in the order of their invocation."""
         return sorted((op for op in self.ops if op.workload == workload), key=lambda op: op.invoked)
 
 
 class Recorder:
-    """Writes a history while it happens; also keeps it."""
+    """Writes a history to a file as it happens, and also keeps it in memory."""
 
     def __init__(self, file: TextIO, header: Mapping[str, Any]) -> None:
         self.history = History(dict(header))
@@ -121,45 +124,49 @@ class Recorder:
         self._write("run", {**header, "wall": time.time()})
 
     def now(self) -> float:
-        """Seconds since the run began."""
+        """Return the seconds since the run began."""
         return time.monotonic() - self._began
 
     def invoke(
         self, workload: str, client: str, op: str, key: str = "", value: Any = None, **facts: Any
     ) -> Op:
-        """A client asks. Call it before the request leaves."""
-        made = Op(len(self.history.ops), workload, client, op, key, value, **facts)
-        made.invoked, made.invoked_at, made.invoked_wall = self._next(), self.now(), time.time()
-        self.history.ops.append(made)
-        self._pending[made.id] = made
-        return made
+        """Record the invocation of an operation. Call this before the request is sent."""
+        record = Op(len(self.history.ops), workload, client, op, key, value, **facts)
+        record.invoked = self._next()
+        record.invoked_at = self.now()
+        record.invoked_wall = time.time()
+        self.history.ops.append(record)
+        self._pending[record.id] = record
+        return record
 
     def answer(self, op: Op, outcome: Outcome, **facts: Any) -> None:
-        """A client was told. Call it as soon as the answer is there."""
+        """Record the outcome of an operation. Call this as soon as the response arrives."""
         if self._pending.pop(op.id, None) is None:
             raise ValueError(f"operation {op.id} was answered twice: {op}, then {outcome}")
         op.outcome = outcome
         for name, fact in facts.items():
             setattr(op, name, fact)
-        op.answered, op.answered_at, op.answered_wall = self._next(), self.now(), time.time()
+        op.answered = self._next()
+        op.answered_at = self.now()
+        op.answered_wall = time.time()
         self._write("op", asdict(op))
 
     def fault(self, kind: str, number: int, event: str, nodes: Iterable[str], text: str = "") -> None:
-        """The nemesis did something."""
-        made = FaultEvent(kind, number, event, list(nodes), self.now(), time.time(), text)
-        self.history.faults.append(made)
-        self._write("fault", asdict(made))
+        """Record a fault event."""
+        record = FaultEvent(kind, number, event, list(nodes), self.now(), time.time(), text)
+        self.history.faults.append(record)
+        self._write("fault", asdict(record))
 
     def finding(self, text: str) -> None:
-        """Something is broken, whatever the operations say."""
+        """Record a failure that does not depend on the checks of the operations."""
         self.history.findings.append(text)
         self._write("finding", {"text": text, "at": self.now(), "wall": time.time()})
 
     def end(self) -> None:
-        """The last line. What has no answer by now never gets one."""
+        """Record all pending operations as unknown, and write the `end` record."""
         for op in list(self._pending.values()):
             op.outcome = Outcome.UNKNOWN
-            op.note = "the run ended before the answer"
+            op.note = "the run ended before the response arrived"
             self._write("op", asdict(op))
         self._pending.clear()
         self._write("end", {"at": self.now(), "wall": time.time()})
@@ -175,9 +182,9 @@ class Recorder:
 
 
 def load(lines: Iterable[str]) -> History:
-    """Read what a `Recorder` wrote. Raises ValueError for what is no history."""
+    """Parse the lines that a `Recorder` wrote. Raise ValueError if one is not a valid record."""
     history = History()
-    known = {one.name for one in fields(Op)}
+    known = {op_field.name for op_field in fields(Op)}
     for number, line in enumerate(lines, 1):
         try:
             row = json.loads(line)
@@ -197,5 +204,5 @@ def load(lines: Iterable[str]) -> History:
             else:
                 raise ValueError(f"unknown type {kind!r}")
         except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"line {number} is not part of a history: {error}") from None
+            raise ValueError(f"line {number} is not a valid history record: {error}") from None
     return history

@@ -1,8 +1,8 @@
-"""Real nodes under random faults: `python -m tests.nemesis.run --minutes 2 --seed 7`.
+"""Runs real nodes under random faults: `python -m tests.nemesis.run --minutes 2 --seed 7`.
 
-Owns a run: a cluster in a directory, clients of all workloads, the nemesis; then all is healed, every shard must take a strong
-write and every workload get on within a bound, and what the clients saw is judged. Exit code 0: nothing is broken; 1: something
-is; 2: wrong arguments.
+A run starts a cluster, the clients of all workloads and the nemesis. After all faults are healed, every shard
+must accept a strong write and every workload must make progress within a time limit. Then the history is
+checked. The exit code is 0 if the run passes, 1 if it fails, and 2 for invalid arguments.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ from tests.support import harness, secured
 from tests.support.cluster import create_cluster
 
 from .admin_ops import RotateCertificates
-from .check import verdict
-from .checker import WORKLOADS, judge
-from .faults import INJECTED_FAULTS, Board
+from .check import format_report
+from .checker import WORKLOADS, check_history
+from .faults import INJECTED_FAULTS, FaultTarget
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, schedule
 from .record import History, Recorder
@@ -42,20 +42,22 @@ from .summary import progress
 from .workload import Client, Failure, Pinned, Workload, pinned
 
 PROGRESS_S_MAX = 30.0
-"""After all is healed: until every shard has taken a strong write, and every workload has got on. Elections take a few seconds,
-recovery and a push too."""
+"""The time after healing within which every shard and every workload must make progress.
+
+Elections, recovery and pushing a transaction each take a few seconds.
+"""
 PROGRESS_OPS = 10
-"""That many operations of a workload must succeed after all is healed."""
+"""The number of operations of each workload that must succeed after healing."""
 AGREEMENT_S_MAX = 45.0
 CLOSING_S_MAX = 30.0
-"""For the clients' last operations, whose time-outs are far below."""
+"""The time for the clients to finish their last operations, whose timeouts are much shorter."""
 NODES_MAX = 5
 INJECTED_KINDS = [fault.kind for fault in INJECTED_FAULTS]
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What to run."""
+    """The parameters of a run."""
 
     seconds: float
     seed: str
@@ -69,96 +71,101 @@ class Plan:
 
     @property
     def history_path(self) -> Path:
-        """Where the history goes."""
+        """The path of the history file."""
         return self.directory / "history.jsonl"
 
 
 async def run(plan: Plan) -> tuple[History, list[Failure]]:
-    """A whole run, and its verdict. The nodes are gone afterwards, also when it fails; their files stay."""
+    """Run the plan and return its history and failures. The nodes are stopped, but their files stay."""
     plan.directory.mkdir(parents=True, exist_ok=True)
     settings: dict[str, Any] = {**harness.SMALL_STORAGE, "storage.flush_interval_s": 3.0, **plan.settings}
     if any(kind in plan.faults for kind in INJECTED_KINDS):
         settings["faults.enabled"] = True
     if has_tls := RotateCertificates.kind in plan.faults:
         settings |= secured.SETTINGS
-    made = create_cluster(plan.directory / "cluster", plan.nodes, plan.shards, settings)
+    cluster = create_cluster(plan.directory / "cluster", plan.nodes, plan.shards, settings)
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,
     }  # fmt: skip
     try:
         with (
-            secured.as_admin(secured.certify(made)) if has_tls else nullcontext(),
+            secured.as_admin(secured.certify(cluster)) if has_tls else nullcontext(),
             plan.history_path.open("w") as file,
         ):
-            await asyncio.to_thread(made.up)
+            await asyncio.to_thread(cluster.up)
             recorder = Recorder(file, header)
             try:
-                await _Run(plan, made, recorder).whole()
+                await _Run(plan, cluster, recorder).run_phases()
             finally:
                 recorder.end()
     finally:
-        await asyncio.to_thread(made.down, timeout_s=10)
-    return recorder.history, await asyncio.to_thread(judge, recorder.history)
+        await asyncio.to_thread(cluster.down, timeout_s=10)
+    return recorder.history, await asyncio.to_thread(check_history, recorder.history)
 
 
 class _Run:
-    """The phases."""
+    """The phases of a run: faults, healing, progress and final reads."""
 
-    def __init__(self, plan: Plan, made: Playground, recorder: Recorder) -> None:
+    def __init__(self, plan: Plan, cluster: Playground, recorder: Recorder) -> None:
         self.plan = plan
-        self.made = made
+        self.cluster = cluster
         self.recorder = recorder
         self.workloads: list[Workload] = [WORKLOADS[name](recorder) for name in plan.workloads]
-        self.board = Board(made, recorder)
+        self.target = FaultTarget(cluster, recorder)
 
-    async def whole(self) -> None:
-        """All of them."""
-        over = asyncio.Event()
+    async def run_phases(self) -> None:
+        """Run all phases in order."""
+        stop = asyncio.Event()
         async with AsyncExitStack() as stack:
-            stack.callback(self.board.close)
+            stack.callback(self.target.close)
             clients = {
-                one.name: [await self._client(stack, one, n) for n in range(one.clients)]
-                for one in self.workloads
+                workload.name: [await self._client(stack, workload, n) for n in range(workload.clients)]
+                for workload in self.workloads
             }
             nodes = [
-                await self._pinned(stack, name, address) for name, address in self.board.addresses.items()
+                await self._pinned(stack, name, address) for name, address in self.target.addresses.items()
             ]
-            for one in self.workloads:
-                one.nodes = nodes
+            for workload in self.workloads:
+                workload.nodes = nodes
             tasks = [
-                asyncio.create_task(one.run(c, over)) for one in self.workloads for c in clients[one.name]
+                asyncio.create_task(workload.run(c, stop))
+                for workload in self.workloads
+                for c in clients[workload.name]
             ]
             tasks += [
                 asyncio.create_task(
-                    one.run_pinned(node, random.Random(f"{self.plan.seed}/{one.name} at {node.name}"), over)
+                    workload.run_pinned(
+                        node, random.Random(f"{self.plan.seed}/{workload.name} at {node.name}"), stop
+                    )
                 )
-                for one in self.workloads
+                for workload in self.workloads
                 for node in nodes
-                if one.reads_at_nodes
+                if workload.reads_at_nodes
             ]
-            helpers = [asyncio.create_task(self._report(over)), asyncio.create_task(self.board.watch(over))]
+            helpers = [asyncio.create_task(self._report(stop)), asyncio.create_task(self.target.watch(stop))]
             try:
                 await self._faults(tasks + helpers)
-                await heal_all(self.board)
+                await heal_all(self.target)
                 await self._demand_progress(clients)
-                over.set()
+                stop.set()
                 await asyncio.wait_for(asyncio.gather(*tasks, *helpers), CLOSING_S_MAX)
             finally:
-                over.set()
+                stop.set()
                 for task in (*tasks, *helpers):
                     task.cancel()
                 await asyncio.gather(*tasks, *helpers, return_exceptions=True)
-            for one in self.workloads:
-                await one.learn_fates(clients[one.name][0])
-            # (One node tells a fate before another has applied it; and of a write whose outcome nobody knows no fate is asked.)
-            await self._agree()
-            for one in self.workloads:
-                await one.finish(clients[one.name][0])
+            for workload in self.workloads:
+                await workload.resolve_writes(clients[workload.name][0])
+            # Wait for the replicas to agree. One node may report a write as applied before another has
+            # applied it, and writes with an unknown outcome were not polled at all.
+            await self._await_agreement()
+            for workload in self.workloads:
+                await workload.finish(clients[workload.name][0])
 
     async def _client(self, stack: AsyncExitStack, workload: Workload, number: int) -> Client:
         name = f"{workload.name}-{number}"
-        kv = await stack.enter_async_context(harness.connect(self.made))
+        kv = await stack.enter_async_context(harness.connect(self.cluster))
         return Client(name, kv, random.Random(f"{self.plan.seed}/{name}"))
 
     async def _pinned(self, stack: AsyncExitStack, name: str, address: str) -> Pinned:
@@ -170,20 +177,20 @@ class _Run:
         return pinned(name, channel)
 
     async def _faults(self, tasks: Sequence[asyncio.Task[None]]) -> None:
-        """The nemesis, for as long as planned; a client that fails ends it at once: it is the harness that is broken then."""
-        over = asyncio.Event()
+        """Run the nemesis for the planned time. A task that exits early is a harness bug and ends the run."""
+        stop = asyncio.Event()
         planned = schedule(
-            self.plan.seed, self.plan.seconds, list(self.board.addresses), list(self.plan.faults)
+            self.plan.seed, self.plan.seconds, list(self.target.addresses), list(self.plan.faults)
         )
-        nemesis = asyncio.create_task(execute(self.board, planned, over))
+        nemesis = asyncio.create_task(execute(self.target, planned, stop))
         try:
             waiting = asyncio.create_task(asyncio.sleep(self.plan.seconds))
             await asyncio.wait((waiting, *tasks), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
-            over.set()
+            stop.set()
             await nemesis
         finally:
-            over.set()
+            stop.set()
             if not nemesis.done():
                 nemesis.cancel()
                 await asyncio.gather(nemesis, return_exceptions=True)
@@ -192,21 +199,21 @@ class _Run:
                 task.result()
                 raise RuntimeError(f"{task} ended before the run did")
 
-    async def _report(self, over: asyncio.Event) -> None:
-        while not over.is_set():
+    async def _report(self, stop: asyncio.Event) -> None:
+        while not stop.is_set():
             try:
-                await asyncio.wait_for(over.wait(), self.plan.report_every_s)
+                await asyncio.wait_for(stop.wait(), self.plan.report_every_s)
             except TimeoutError:
                 print(progress(self.recorder.history, self.recorder.now()), flush=True)
 
     async def _demand_progress(self, clients: dict[str, list[Client]]) -> None:
-        """Every shard takes a strong write, and every workload gets on."""
+        """Require that every shard accepts a strong write and that every workload makes progress."""
         kv = next(iter(clients.values()))[0].kv
         ops = self.recorder.history.ops
         began = time.monotonic()
         before = len(ops)
 
-        async def one(shard: int) -> None:
+        async def write_to_shard(shard: int) -> None:
             key = next(
                 key for n in range(10_000) if shard_of(key := b"progress/%d" % n, self.plan.shards) == shard
             )
@@ -219,10 +226,10 @@ class _Run:
                     last = error
                     await asyncio.sleep(0.05)
             self.recorder.finding(
-                f"shard {shard} took no strong write for {PROGRESS_S_MAX:.0f} s after all was healed: {last}"
+                f"shard {shard} accepted no strong write for {PROGRESS_S_MAX:.0f} s after healing: {last}"
             )
 
-        async def gets_on(workload: str) -> None:
+        async def await_workload_progress(workload: str) -> None:
             while time.monotonic() - began < PROGRESS_S_MAX:
                 if (
                     sum(op.workload == workload and op.outcome is Outcome.OK for op in ops[before:])
@@ -231,21 +238,21 @@ class _Run:
                     return
                 await asyncio.sleep(0.05)
             self.recorder.finding(
-                f"workload {workload} did not get on for {PROGRESS_S_MAX:.0f} s after all was healed"
+                f"workload {workload} made too little progress in {PROGRESS_S_MAX:.0f} s after healing"
             )
 
-        await asyncio.gather(*map(one, range(self.plan.shards)))
+        await asyncio.gather(*map(write_to_shard, range(self.plan.shards)))
         seconds = time.monotonic() - began
         self.recorder.fault(
-            "heal", -1, "note", [], f"every shard takes strong writes {seconds:.1f} s after all was healed"
+            "heal", -1, "note", [], f"every shard accepts strong writes {seconds:.1f} s after healing"
         )
-        await asyncio.gather(*map(gets_on, self.plan.workloads))
+        await asyncio.gather(*map(await_workload_progress, self.plan.workloads))
 
-    async def _agree(self) -> None:
-        """All replicas have applied the same, and are the same, and nothing waits for its place in the log."""
+    async def _await_agreement(self) -> None:
+        """Wait until all replicas have the same state and no eventual write is pending."""
         began = time.monotonic()
         try:
-            await asyncio.to_thread(harness.await_agreement, self.made, AGREEMENT_S_MAX)
+            await asyncio.to_thread(harness.await_agreement, self.cluster, AGREEMENT_S_MAX)
         except AssertionError as error:
             self.recorder.finding(f"replicas do not agree: {error}")
         else:
@@ -258,7 +265,9 @@ def _names(known: Sequence[str], what: str) -> Any:
     def parse(text: str) -> list[str]:
         names = [name.strip() for name in text.split(",") if name.strip()]
         if wrong := [name for name in names if name not in known]:
-            raise argparse.ArgumentTypeError(f"no {what} {', '.join(wrong)}; there are {', '.join(known)}")
+            raise argparse.ArgumentTypeError(
+                f"unknown {what}: {', '.join(wrong)}; choose from {', '.join(known)}"
+            )
         return names
 
     return parse
@@ -267,12 +276,12 @@ def _names(known: Sequence[str], what: str) -> Any:
 def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis.run", description=__doc__)
     parser.add_argument(
-        "--minutes", type=float, default=2.0, help="how long faults go on; judging comes on top"
+        "--minutes", type=float, default=2.0, help="the duration of the faults, excluding the final checks"
     )
     parser.add_argument(
         "--seed",
         default="",
-        help="decides the choices of nemesis and clients; default: another one each time",
+        help="the seed for the nemesis and the clients; default: random",
     )
     parser.add_argument("--nodes", type=int, default=3, choices=range(3, NODES_MAX + 1))
     parser.add_argument("--shards", type=int, default=4)
@@ -280,24 +289,24 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--faults",
         type=kinds,
-        help=f"of {','.join(FAULTS)}; empty: none; default: all that the workloads bear",
+        help=f"any of {','.join(FAULTS)}, or empty for none; default: all that the workloads tolerate",
     )
     workloads = _names(list(WORKLOADS), "workload")
     parser.add_argument(
-        "--workloads", type=workloads, default=list(WORKLOADS), help=f"of {','.join(WORKLOADS)}"
+        "--workloads", type=workloads, default=list(WORKLOADS), help=f"any of {','.join(WORKLOADS)}"
     )
     parser.add_argument(
         "--out", type=Path, help="directory for history and nodes; default: build/nemesis/SEED"
     )
     parser.add_argument(
-        "--keep", action="store_true", help="keep the nodes' data and logs also where nothing is broken"
+        "--keep", action="store_true", help="keep the nodes' data and logs even if the run passes"
     )
     parser.add_argument("--plan", action="store_true", help="only print the schedule of faults")
     return parser.parse_args(arguments)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """The command line."""
+    """Run the command line, and return its exit code."""
     given = _arguments(arguments)
     if given.faults is None:
         given.faults = faults_for(given.workloads)
@@ -320,21 +329,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     plan = Plan(given.minutes * 60, seed, directory, given.nodes, given.shards, given.faults, given.workloads)
     print(
-        f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {given.minutes:g} minutes; files: {directory}"
+        f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {given.minutes:g} minutes; "
+        f"files: {directory}"
     )
-    print("of each workload: answered / failed / unknown", flush=True)
+    print("operations per workload: completed / failed / unknown", flush=True)
     history, failures = asyncio.run(_until_signal(plan))
-    places = f"history: {plan.history_path}"
+    locations = f"history: {plan.history_path}"
     if failures or given.keep:
-        places += f"; the nodes' logs: {directory}/cluster/*/log.jsonl"
+        locations += f"; the nodes' logs: {directory}/cluster/*/log.jsonl"
     else:
         shutil.rmtree(directory / "cluster")
-    print(verdict(history, failures, places))
+    print(format_report(history, failures, locations))
     return 1 if failures else 0
 
 
 async def _until_signal(plan: Plan) -> tuple[History, list[Failure]]:
-    """SIGTERM ends a run as Ctrl-C does: the nodes are stopped."""
+    """Run the plan, and treat SIGTERM like Ctrl-C so that the nodes are stopped."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

@@ -1,8 +1,9 @@
-"""Sessions: each reads its own writes and never goes back, from whichever replica, whatever happened in between.
+"""The session workload, which checks read-your-writes and monotonic reads on every replica.
 
-A client writes its own keys eventually, one write after the other, so that the writes of a key are numbered. A read must show
-the last acknowledged or seen one, or a later one. An earlier one, or none, is right where the missed write was superseded; an
-earlier one also where the missed write was applied, and then replaced before what was read.
+Each client makes sequential eventual writes to its own keys, so the writes of a key are totally ordered. A
+read must return the last write that the session made or saw, or a later one. An earlier value or none is
+allowed if the missed write was superseded. An earlier value is also allowed if it was applied after the
+missed write.
 """
 
 from __future__ import annotations
@@ -14,17 +15,17 @@ from kvapi.v1 import kv_pb2
 from kvclient import OperationState
 from tests.sim.history import Outcome
 
-from .eventual import ask_fate, ask_fates, fates_of
+from .eventual import await_write_statuses, query_write_status, write_statuses
 from .faults import Clock
 from .record import History, Op, Recorder
 from .workload import Client, Failure, Pinned, Workload
 
 KEYS = 2
-"""Of each client at a time."""
+"""The number of keys that each client uses at a time."""
 
 
 class Sessions(Workload):
-    """Eventual puts and session reads of a client's own keys."""
+    """Runs eventual puts and session reads on each client's own keys."""
 
     name: ClassVar[str] = "session"
     clients: ClassVar[int] = 2
@@ -33,29 +34,29 @@ class Sessions(Workload):
     def __init__(self, recorder: Recorder) -> None:
         super().__init__(recorder)
         self._written: dict[str, Op] = {}
-        """Client -> its last acknowledged write."""
+        """The last acknowledged write of each client."""
         self._tokens: dict[str, tuple[int, bytes]] = {}
-        """Client -> generation, and all that its session has seen."""
+        """The key generation and the session token of each client."""
 
     async def step(self, client: Client) -> None:
-        """A write, or a read of what was written. A new generation of keys has a new session."""
+        """Run a write, a read or a status query. Each generation of keys starts a new session."""
         generation = self.rotation.next()
         known, token = self._tokens.get(client.name, (-1, b""))
         session = client.kv.session(token if known == generation else b"")
         key = f"session/{client.name}/{generation}/{client.rng.randrange(KEYS)}"
         timeout = client.timeout()
-        what = client.rng.random()
-        if what < 0.15 and (written := self._written.get(client.name)):
-            await ask_fate(self, client, written)
+        choice = client.rng.random()
+        if choice < 0.15 and (written := self._written.get(client.name)):
+            await query_write_status(self, client, written)
             return
-        if what < 0.6:
+        if choice < 0.6:
             op = self.invoke(client.name, "put", key, client.unique(), timeout=timeout)
 
             def put(answer: kvclient.PutResult) -> dict[str, Any]:
                 return {"node": answer.served.node, "more": {"operation_id": answer.operation_id}}
 
             if (
-                await self.settle(
+                await self.record_outcome(
                     op, session.put(key, op.value, consistency="eventual", timeout=timeout), put
                 )
                 is not None
@@ -70,10 +71,10 @@ class Sessions(Workload):
         self._tokens[client.name] = generation, token
 
     async def _get(self, client: Client, session: kvclient.AsyncSession, key: str, timeout: float) -> bytes:
-        """A read at the nearest replica, mostly the one that took the write; returns the token."""
+        """Read from the nearest replica, usually the one that took the write, and return the new token."""
         op = self.invoke(client.name, "get", key, timeout=timeout)
 
-        def got(answer: kvclient.GetResult) -> dict[str, Any]:
+        def to_fields(answer: kvclient.GetResult) -> dict[str, Any]:
             value = answer.value
             node = answer.served.node
             if value is None:
@@ -87,15 +88,15 @@ class Sessions(Workload):
                 "more": more,
             }
 
-        await self.settle(op, session.get_result(key, timeout=timeout), got, reads=True)
+        await self.record_outcome(op, session.get_result(key, timeout=timeout), to_fields, reads=True)
         return session.token
 
     async def _get_at(self, client: Client, node: Pinned, token: bytes, key: str, timeout: float) -> bytes:
-        """A read at any node, which may be behind and must not show it; returns the token."""
+        """Read from `node`, which may be lagging, and return the new session token."""
         op = self.invoke(client.name, "get", key, timeout=timeout)
         request = kv_pb2.GetRequest(key=key.encode(), consistency=kv_pb2.CONSISTENCY_SESSION, session=token)
 
-        def got(answer: Any) -> dict[str, Any]:
+        def to_fields(answer: Any) -> dict[str, Any]:
             served = {"node": answer.served.node, "note": f"asked at {node.name}"}
             if not answer.found:
                 return {"found": False, **served}
@@ -108,19 +109,19 @@ class Sessions(Workload):
                 **served,
             }
 
-        answer = await self.settle(op, node.kv.Get(request, timeout=timeout), got, reads=True)
+        answer = await self.record_outcome(op, node.kv.Get(request, timeout=timeout), to_fields, reads=True)
         return token if answer is None else answer.served.session
 
-    async def learn_fates(self, client: Client) -> None:
-        """What became of every acknowledged write: it decides whether one may have been missed."""
-        await ask_fates(self, client)
+    async def resolve_writes(self, client: Client) -> None:
+        """Record the final status of every acknowledged write, which decides whether a read may miss it."""
+        await await_write_statuses(self, client)
 
     async def finish(self, client: Client) -> None:
-        """Nothing: what a session saw while things broke is what counts."""
+        """Do nothing, because only the reads during the faults matter for this workload."""
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:
-        """Each key is of one client, whose operations follow one another."""
+        """Check each key separately. A key belongs to one client, whose operations are sequential."""
         keys: dict[str, list[Op]] = {}
         for op in history.of(cls.name):
             keys.setdefault(op.key, []).append(op)
@@ -135,9 +136,9 @@ class Sessions(Workload):
 def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure]:
     failures = []
     puts = {op.value: op for op in ops if op.op == "put"}
-    fates, contradictory = fates_of(ops)
+    statuses, contradictory = write_statuses(ops)
     for before, after in contradictory:
-        failures.append(Failure("session", key, "a fate is final", f"{before}\n  {after}"))
+        failures.append(Failure("session", key, "a final write status never changes", f"{before}\n  {after}"))
     floor = ""
     """The value that the session has written or seen last."""
     for op in ops:
@@ -148,34 +149,32 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
             continue
         write = puts.get(op.value) if op.found else None
         if op.found and write is None:
-            failures.append(Failure("session", key, "what is read was written by somebody", str(op)))
+            failures.append(Failure("session", key, "a read returns a value that was written", str(op)))
             continue
         if write is not None and write.outcome is Outcome.FAILED:
-            rule = "what was definitely refused did happen"
+            rule = "a definitely failed write took effect"
             failures.append(Failure("session", key, rule, f"{write}\n  {op}"))
             continue
         if floor and (write is None or write.invoked < puts[floor].invoked):
-            if not _may_be_missed(op, puts[floor], fates.get(floor), is_clock_wrong=is_clock_wrong):
-                message = f"{puts[floor]}\n  {fates.get(floor, 'its fate is not known')}\n  {op}"
-                failures.append(
-                    Failure("session", key, "a session reads its writes and never goes back", message)
-                )
+            if not _may_be_missed(op, puts[floor], statuses.get(floor), is_clock_wrong=is_clock_wrong):
+                message = f"{puts[floor]}\n  {statuses.get(floor, 'its status is not known')}\n  {op}"
+                failures.append(Failure("session", key, "read-your-writes and monotonic reads", message))
         elif write is not None:
             floor = op.value
     return failures
 
 
-def _may_be_missed(read: Op, write: Op, fate: Op | None, *, is_clock_wrong: bool) -> bool:
-    """Whether the write's fate explains that the read did not show it."""
-    if fate is None:
-        return (
-            write.outcome is not Outcome.OK
-        )  # seen, but never acknowledged: nobody can be asked for its fate
-    if fate.more["state"] in (str(OperationState.SUPERSEDED), str(OperationState.SETTLED)):
+def _may_be_missed(read: Op, write: Op, status: Op | None, *, is_clock_wrong: bool) -> bool:
+    """Return True if the write's status explains why the read did not return it."""
+    if status is None:
+        # A write that was seen but never acknowledged has no operation id, so its status is unknown.
+        return write.outcome is not Outcome.OK
+    if status.more["state"] in (str(OperationState.SUPERSEDED), str(OperationState.SETTLED)):
         return True
     if not read.found:
-        return False  # it took effect, and nobody deletes
+        return False  # The write was applied, and this workload never deletes.
     if read.more["tentative"]:
-        # It may lose yet; only clocks that are too far apart let an earlier write of the session look like the later one.
+        # A tentative value may still be superseded. Only excessive clock skew can make an earlier write of
+        # the session look like the later one.
         return is_clock_wrong
-    return bool(fate.revision) and (read.revision or 0) >= (fate.revision or 0)
+    return bool(status.revision) and (read.revision or 0) >= (status.revision or 0)

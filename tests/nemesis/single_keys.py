@@ -1,6 +1,7 @@
-"""Strong operations on single keys: a register, and compare-and-set. Both must be linearizable, key by key.
+"""The register and compare-and-set workloads, whose strong operations must be linearizable per key.
 
-The reads of `pinned_step` go to each node in turn, deposed and cut-off ones too: that is who would serve what is stale.
+`pinned_step` sends reads directly to every node, including deposed and partitioned leaders, because those are
+the nodes that could serve stale data.
 """
 
 from __future__ import annotations
@@ -20,23 +21,23 @@ from .workload import FINAL_TIMEOUT_S, Client, Failure, Pinned, Workload
 
 STEPS_MAX = 1_000_000
 KEYS = 3
-"""In use at a time."""
+"""The number of keys in use at a time."""
 
 
 class _SingleKeys(Workload):
-    """What both have in common: keys, reads, the last reads, and the judgement."""
+    """The base class that provides the keys, operations, final reads and checks of both workloads."""
 
     reads_at_nodes: ClassVar[bool] = True
 
     def key(self, rng: random.Random) -> str:
-        """One of the keys of now."""
+        """Return a random key of the current generation."""
         return f"{self.name}/{self.rotation.next()}/{rng.randrange(KEYS)}"
 
     async def get(self, client: Client, key: str, timeout: float, *, final: bool = False) -> Op:
-        """A strong read, recorded."""
+        """Run and record a strong read."""
         op = self.invoke(client.name, "get", key, timeout=timeout, final=final)
 
-        def took(answer: Any) -> dict[str, Any]:
+        def to_fields(answer: Any) -> dict[str, Any]:
             value = answer.value
             if value is None:
                 return {"found": False, "node": answer.served.node}
@@ -47,31 +48,33 @@ class _SingleKeys(Workload):
                 "node": answer.served.node,
             }
 
-        await self.settle(op, client.kv.get_result(key, timeout=timeout), took, reads=True)
+        await self.record_outcome(op, client.kv.get_result(key, timeout=timeout), to_fields, reads=True)
         return op
 
     async def put(self, client: Client, key: str, timeout: float, expected: int | None = None) -> None:
-        """A strong write, recorded."""
+        """Run and record a strong write."""
         op = self.invoke(client.name, "put", key, client.unique(), expected=expected, timeout=timeout)
         call = client.kv.put(key, op.value, if_revision=expected, timeout=timeout)
-        await self.settle(op, call, lambda answer: {"revision": answer.revision, "node": answer.served.node})
+        await self.record_outcome(
+            op, call, lambda answer: {"revision": answer.revision, "node": answer.served.node}
+        )
 
     async def delete(self, client: Client, key: str, timeout: float, expected: int | None = None) -> None:
-        """A strong deletion, recorded."""
+        """Run and record a strong delete."""
         op = self.invoke(client.name, "delete", key, expected=expected, timeout=timeout)
         call = client.kv.delete(key, if_revision=expected, timeout=timeout)
-        await self.settle(
+        await self.record_outcome(
             op,
             call,
             lambda answer: {"revision": answer.revision, "found": answer.found, "node": answer.served.node},
         )
 
     async def pinned_step(self, node: Pinned, rng: random.Random) -> None:
-        """A strong read that this node has to answer for, whoever leads."""
+        """Send a strong read directly to `node`, whether or not it is the leader."""
         timeout = rng.choice((1.0, 3.0, 8.0))
         op = self.invoke(f"{self.name}-at-{node.name}", "get", self.key(rng), timeout=timeout)
 
-        def took(answer: Any) -> dict[str, Any]:
+        def to_fields(answer: Any) -> dict[str, Any]:
             if not answer.found:
                 return {"found": False, "node": node.name}
             return {
@@ -82,10 +85,10 @@ class _SingleKeys(Workload):
             }
 
         request = kv_pb2.GetRequest(key=op.key.encode(), consistency=kv_pb2.CONSISTENCY_STRONG)
-        await self.settle(op, node.kv.Get(request, timeout=timeout), took, reads=True)
+        await self.record_outcome(op, node.kv.Get(request, timeout=timeout), to_fields, reads=True)
 
     async def finish(self, client: Client) -> None:
-        """Every key of the run is read once more."""
+        """Read every key once more."""
         keys = dict.fromkeys(op.key for op in self.recorder.history.of(self.name))
         slots = asyncio.Semaphore(16)
 
@@ -94,22 +97,25 @@ class _SingleKeys(Workload):
                 return (await self.get(client, key, FINAL_TIMEOUT_S, final=True)).outcome is Outcome.OK
 
             async with slots:
-                await self.retry_finally(once, f"a read of {key}")
+                await self.retry_final_read(once, f"a read of {key}")
 
         await asyncio.gather(*map(read, keys))
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:
-        """Order of revisions, then a linearization of each key."""
+        """Check the order of revisions, and then the linearizability of each key."""
         operations = as_operations(history.of(cls.name), history.header["shards"])
-        failures = [Failure(cls.name, "", one.rule, one.message) for one in check_revision_order(operations)]
+        failures = [
+            Failure(cls.name, "", violation.rule, violation.message)
+            for violation in check_revision_order(operations)
+        ]
         for report in check_linearizability(operations, steps_max=STEPS_MAX).failures:
             failures.append(Failure(cls.name, report.key.decode(), f"{report.verdict}", str(report)))
         return failures
 
 
 def as_operations(ops: Iterable[Op], shards: int) -> list[Operation]:
-    """As the simulator's checkers take them."""
+    """Convert operations for the simulator's checkers."""
     return [
         Operation(
             id=op.id,
@@ -133,31 +139,31 @@ def as_operations(ops: Iterable[Op], shards: int) -> list[Operation]:
 
 
 class Register(_SingleKeys):
-    """Blind puts and deletes, and reads."""
+    """Runs reads and unconditional puts and deletes."""
 
     name: ClassVar[str] = "register"
 
     async def step(self, client: Client) -> None:
-        """One operation on one key."""
+        """Run one random operation on one key."""
         rng = client.rng
         key = self.key(rng)
         timeout = client.timeout()
-        what = rng.random()
-        if what < 0.4:
+        choice = rng.random()
+        if choice < 0.4:
             await self.get(client, key, timeout)
-        elif what < 0.85:
+        elif choice < 0.85:
             await self.put(client, key, timeout)
         else:
             await self.delete(client, key, timeout)
 
 
 class CompareAndSet(_SingleKeys):
-    """Read, then write only if nobody else did."""
+    """Reads a key and then writes it only if it is unchanged."""
 
     name: ClassVar[str] = "cas"
 
     async def step(self, client: Client) -> None:
-        """A read, and a conditional write of what it saw; now and then of what nobody saw."""
+        """Read a key and write it conditionally, occasionally expecting a random revision."""
         rng = client.rng
         key = self.key(rng)
         timeout = client.timeout()

@@ -1,7 +1,4 @@
-"""What a run did, in a few lines: operations and outcomes, faults, and how long nothing could be written.
-
-Owns the numbers. Judges nothing.
-"""
+"""Summarizes a run: the outcomes of its operations, its faults, and its periods of write unavailability."""
 
 from __future__ import annotations
 
@@ -32,7 +29,7 @@ _STRONG_WRITES = (
 
 
 def outcomes(ops: Iterable[Op]) -> dict[str, Counter[str]]:
-    """Workload -> outcome -> operations, of those that were answered."""
+    """Count the completed operations by workload and outcome."""
     counts: dict[str, Counter[str]] = {}
     for op in ops:
         if op.outcome is not Outcome.PENDING:
@@ -41,12 +38,15 @@ def outcomes(ops: Iterable[Op]) -> dict[str, Counter[str]]:
 
 
 def faults(history: History) -> Counter[str]:
-    """Kind -> how many began."""
-    return Counter(one.kind for one in history.faults if one.event == "begin")
+    """Count the started faults by kind."""
+    return Counter(fault.kind for fault in history.faults if fault.event == "begin")
 
 
 def gaps(history: History) -> list[tuple[float, float, int]]:
-    """(seconds, when it began, shard; -1: any shard) for the times without an acknowledged strong write, while faults ran."""
+    """Return the intervals between acknowledged strong writes during the fault phase.
+
+    Each is a tuple (duration, start, shard), with times in seconds. Shard -1 stands for the whole cluster.
+    """
     end = float(history.header.get("seconds", 0.0))
     shards = int(history.header.get("shards", 1))
     acknowledged: dict[int, list[float]] = {shard: [] for shard in (-1, *range(shards))}
@@ -67,7 +67,7 @@ def gaps(history: History) -> list[tuple[float, float, int]]:
 
 
 def summary(history: History) -> str:
-    """The lines."""
+    """Return the multi-line summary of a run."""
     lines = []
     seconds = float(history.header.get("seconds", 0.0))
     for workload, counts in outcomes(history.ops).items():
@@ -81,7 +81,8 @@ def summary(history: History) -> str:
         worst = max(all_gaps)
         lost = sum(gap[0] for gap in together if gap[0] > GAP_S)
         lines.append(
-            f"  longest time without an acknowledged strong write: {longest[0]:.1f} s (from {longest[1]:.1f} s on); "
+            "  longest time without an acknowledged strong write: "
+            f"{longest[0]:.1f} s (from {longest[1]:.1f} s on); "
             f"in one shard: {worst[0]:.1f} s (shard {worst[2]}, from {worst[1]:.1f} s on)"
         )
         lines.append(
@@ -91,12 +92,12 @@ def summary(history: History) -> str:
         (op.answered_at - op.invoked_at - op.timeout for op in history.ops if op.timeout and op.answered_at),
         default=0.0,
     )
-    lines.append(f"  latest answer after its deadline: {max(0.0, late):.1f} s")
+    lines.append(f"  largest deadline overrun: {max(0.0, late):.1f} s")
     return "\n".join(lines)
 
 
 def progress(history: History, now: float) -> str:
-    """One line while it runs."""
+    """Return a one-line progress report."""
     parts = [f"{now:5.0f} s"]
     for workload, counts in outcomes(history.ops).items():
         done = counts["ok"] + counts["refused"]

@@ -1,4 +1,4 @@
-"""The verdict of an endurance run, on synthetic samples."""
+"""Tests for the endurance run's growth detection, on synthetic samples."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_short_peak_at_the_end_passes_and_is_shown() -> None:
 
 
 def test_restart_does_not_hide_a_leak() -> None:
-    """Each process is judged on its own, although the node ends the hour with less memory than it had before."""
+    """Each process is evaluated separately, so the lower memory use after the restart does not matter."""
     samples = hour_of(
         "memory_bytes", lambda minute: (50 + minute % 40) * MIB, pid=lambda minute: 1 if minute < 40 else 2
     )
@@ -60,7 +60,7 @@ def test_restart_does_not_hide_a_leak() -> None:
 def test_run_without_a_long_lived_process_fails() -> None:
     """A node that restarts every 20 minutes gives no evidence, and that does not count as a pass."""
     samples = hour_of("memory_bytes", lambda minute: 50 * MIB, pid=lambda minute: int(minute // 20))
-    assert failures(trends(samples), ["n1"]) == ["n1 was not judged: that needs 25 minutes of samples"]
+    assert failures(trends(samples), ["n1"]) == ["n1 was not evaluated: that needs 25 minutes of samples"]
 
 
 def test_lowered_limits_exist_in_the_server() -> None:

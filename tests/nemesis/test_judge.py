@@ -1,4 +1,4 @@
-"""The judge can fail: histories of an honest store pass, and each way to lie is found."""
+"""Tests that the history checker accepts valid histories and detects each kind of violation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.sim.history import Outcome
 
 from . import check, single_keys
 from .bank import ACCOUNTS, BALANCE, accounts
-from .checker import judge
+from .checker import check_history
 from .record import History, Op, Recorder, load
 from .single_keys import Register
 
@@ -24,7 +24,7 @@ UNKNOWN = Outcome.UNKNOWN
 
 
 class Script:
-    """A history made by hand: each operation is answered at once."""
+    """A hand-written history in which each operation completes immediately."""
 
     def __init__(self) -> None:
         self.file = io.StringIO()
@@ -35,30 +35,30 @@ class Script:
     def op(
         self, workload: str, op: str, key: str, value: Any = None, outcome: Outcome = OK, **facts: Any
     ) -> Op:
-        """One operation, invoked and answered. `written`: what it was asked to write, where that is not `value`."""
-        made = self.recorder.invoke(workload, "c1", op, key, facts.pop("written", value))
-        self.recorder.answer(made, outcome, **({"value": value} | facts))
-        return made
+        """Record a completed operation. Pass `written` if the value at invocation differs from `value`."""
+        recorded = self.recorder.invoke(workload, "c1", op, key, facts.pop("written", value))
+        self.recorder.answer(recorded, outcome, **({"value": value} | facts))
+        return recorded
 
     def put(self, key: str, value: str, revision: int | None, outcome: Outcome = OK) -> Op:
-        """A strong write of the register."""
+        """Record a strong write to the register."""
         return self.op("register", "put", key, value, outcome, revision=revision)
 
     def get(self, key: str, value: str | None, revision: int | None = None) -> Op:
-        """A strong read of the register."""
+        """Record a strong read of the register."""
         return self.op("register", "get", key, value, found=value is not None, revision=revision)
 
     def rules(self) -> list[str]:
-        """What the judge says, of the file as it would be read again."""
+        """End the history, reload it from its file, and return the rules that it violates."""
         self.recorder.end()
-        return [failure.rule for failure in judge(load(self.file.getvalue().splitlines()))]
+        return [failure.rule for failure in check_history(load(self.file.getvalue().splitlines()))]
 
 
-# --- registers ---------------------------------------------------------------------------------------------------------
+# ---- registers ----
 
 
-def test_register_honest_history_passes() -> None:
-    """Writes, reads of them, a refusal, and an unknown write that turned up late."""
+def test_valid_register_history_passes() -> None:
+    """The history includes a rejected write and an unknown write that takes effect late."""
     script = Script()
     script.put("k", "a", 1)
     script.get("k", "a", 1)
@@ -70,29 +70,27 @@ def test_register_honest_history_passes() -> None:
 
 
 def test_register_lost_acknowledged_write_is_found() -> None:
-    """Acknowledged, and then not there."""
     script = Script()
     script.put("k", "a", 1)
     script.get("k", None)
     assert "not linearizable" in script.rules()
 
 
-def test_register_stale_read_is_found_and_its_window_is_small() -> None:
-    """A read of what an acknowledged write has replaced; the report has only the operations that show it."""
+def test_register_stale_read_is_found_with_a_short_report() -> None:
+    """The report contains only the operations that demonstrate the violation."""
     script = Script()
     for number in range(1, 40):
         script.put("k", f"v{number}", number)
         script.get("k", f"v{number}", number)
     script.get("k", "v38", 38)
     script.recorder.end()
-    failures = judge(script.recorder.history)
+    failures = check_history(script.recorder.history)
     (found,) = [failure for failure in failures if failure.rule == "not linearizable"]
     assert "key b'k'" in found.message
     assert len(found.message.splitlines()) < 8
 
 
-def test_register_refused_write_that_is_read_is_found() -> None:
-    """The client said that it definitely did not happen."""
+def test_register_read_of_a_definitely_failed_write_is_found() -> None:
     script = Script()
     script.put("k", "a", None, FAILED)
     script.get("k", "a", 1)
@@ -100,7 +98,6 @@ def test_register_refused_write_that_is_read_is_found() -> None:
 
 
 def test_compare_and_set_two_winners_of_one_revision_are_found() -> None:
-    """Both replaced the same revision."""
     script = Script()
     script.op("cas", "put", "k", "a", revision=1, expected=0)
     script.op("cas", "put", "k", "b", revision=2, expected=1)
@@ -109,7 +106,7 @@ def test_compare_and_set_two_winners_of_one_revision_are_found() -> None:
 
 
 def test_register_undecided_search_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Out of steps is not innocent."""
+    """A search that reaches its step limit has not shown that the history is linearizable."""
     monkeypatch.setattr(single_keys, "STEPS_MAX", 1)
     script = Script()
     script.put("k", "a", 1)
@@ -117,11 +114,11 @@ def test_register_undecided_search_is_a_failure(monkeypatch: pytest.MonkeyPatch)
     assert script.rules() == ["undecided"]
 
 
-# --- the set -----------------------------------------------------------------------------------------------------------
+# ---- sets ----
 
 
-def test_set_honest_history_passes() -> None:
-    """Acknowledged elements are listed, refused ones are not, an unknown one turns up and stays."""
+def test_valid_set_history_passes() -> None:
+    """Acknowledged elements are listed, rejected ones are not, and an unknown one appears and stays."""
     script = Script()
     script.op("set", "add", "set/1/", "a")
     script.op("set", "add", "set/1/", "b", FAILED)
@@ -137,13 +134,12 @@ def test_set_honest_history_passes() -> None:
     [
         ([["c"]], "an acknowledged element is lost"),
         ([["a", "c"], ["a"]], "a seen element is gone"),
-        ([["a", "b"]], "what was definitely refused did happen"),
-        ([["a", "d"]], "an element was added by somebody"),
+        ([["a", "b"]], "a definitely failed write took effect"),
+        ([["a", "d"]], "a listed element was added"),
         ([["a", "a"]], "a list has each element once"),
     ],
 )
-def test_set_list_that_lies_is_found(lists: list[list[str]], rule: str) -> None:
-    """One list too short or too long."""
+def test_set_read_with_missing_or_extra_elements_is_found(lists: list[list[str]], rule: str) -> None:
     script = Script()
     script.op("set", "add", "set/1/", "a")
     script.op("set", "add", "set/1/", "b", FAILED)
@@ -153,11 +149,11 @@ def test_set_list_that_lies_is_found(lists: list[list[str]], rule: str) -> None:
     assert script.rules() == [rule]
 
 
-# --- the bank ----------------------------------------------------------------------------------------------------------
+# ---- bank ----
 
 
 class BankScript(Script):
-    """A bank that keeps its books; tests falsify them."""
+    """A bank history that tracks the true balances, so that tests can deviate from them."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -170,13 +166,13 @@ class BankScript(Script):
         }
         self.op("bank", "open", "bank/0", found=True, more=more)
 
-    def transfer(self, mark: str, amount: int, *, outcome: Outcome = OK, executes: bool = True) -> None:
-        """From the first account to the second."""
+    def transfer(self, write_id: str, amount: int, *, outcome: Outcome = OK, executes: bool = True) -> None:
+        """Record a transfer from the first account to the second. It takes effect only if `executes`."""
         source, target = accounts(0)[:2]
         before = {key: list(self.state[key]) for key in (source, target)}
         revision = max(revision for _, revision in self.state.values()) + 1
         writes = {
-            key: f"{int(before[key][0].split()[0]) + sign * amount} {mark}"
+            key: f"{int(before[key][0].split()[0]) + sign * amount} {write_id}"
             for key, sign in ((source, -1), (target, 1))
         }
         more: dict[str, Any] = {
@@ -192,15 +188,15 @@ class BankScript(Script):
             self.state |= {key: (value, revision) for key, value in writes.items()}
 
     def audit(self, change: Callable[[dict[str, tuple[str, int]]], None] = lambda state: None) -> None:
-        """All accounts, as they are, or as `change` makes them."""
+        """Record an audit of all accounts, after `change` has altered what it sees."""
         state = dict(self.state)
         change(state)
         reads = {key: list(seen) for key, seen in state.items()}
         self.op("bank", "audit", "bank/0", more={"writes": {}, "reads": reads})
 
 
-def test_bank_honest_history_passes() -> None:
-    """Transfers with every outcome, and what really happened."""
+def test_valid_bank_history_passes() -> None:
+    """The history has transfers with every outcome, including unknown ones with and without effect."""
     script = BankScript()
     script.transfer("t1", 10)
     script.audit()
@@ -213,8 +209,8 @@ def test_bank_honest_history_passes() -> None:
     assert script.rules() == []
 
 
-def test_bank_sum_that_is_off_is_found() -> None:
-    """A torn transfer: one account before it, one after."""
+def test_bank_wrong_total_is_found() -> None:
+    """The audit sees one account before a transfer and the other after it."""
     script = BankScript()
     torn = script.state[accounts(0)[1]]
     script.transfer("t1", 10)
@@ -223,23 +219,23 @@ def test_bank_sum_that_is_off_is_found() -> None:
 
 
 def test_bank_lost_transfer_is_found() -> None:
-    """Acknowledged, and the next audit does not know of it, though the sum holds."""
+    """The total is correct, but the audit misses an acknowledged transfer."""
     script = BankScript()
     script.transfer("t1", 10, executes=False)
     script.audit()
     assert script.rules() == ["strict serializability"]
 
 
-def test_bank_refused_transfer_that_took_place_is_found() -> None:
-    """The client said that it definitely did not happen; the sum holds all the same."""
+def test_bank_definitely_failed_transfer_that_took_effect_is_found() -> None:
+    """The total is still correct, so only the serializability check can detect it."""
     script = BankScript()
     script.transfer("t1", 10, outcome=FAILED, executes=True)
     script.audit()
     assert "definite means definite" in script.rules()
 
 
-def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
-    """`run_in_transaction` tried again, and the attempt that had lost took place as well."""
+def test_bank_aborted_attempt_that_took_effect_is_found() -> None:
+    """`run_in_transaction` retried, but the aborted attempt was applied too."""
     script = BankScript()
     source, target = accounts(0)[:2]
     lost = {source: "90 a", target: "110 a"}
@@ -255,13 +251,16 @@ def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
     assert "definite means definite" in script.rules()
 
 
-# --- eventual writes ---------------------------------------------------------------------------------------------------
+# ---- eventual writes ----
 
 
 def eventual_script(
     state: OperationState = OperationState.APPLIED, shown: str = "b", elsewhere: str = "b"
 ) -> Script:
-    """Two acknowledged writes, the second with this fate, and what two nodes show at the end."""
+    """Return a history with two acknowledged writes and the final reads of two nodes.
+
+    The second write ends in `state`. The nodes return the values `shown` and `elsewhere`.
+    """
     script = Script()
     revisions = {"a": 1, "b": 2, "c": 3}
     for value in ("a", "b"):
@@ -283,8 +282,8 @@ def eventual_script(
     return script
 
 
-def test_eventual_honest_history_passes() -> None:
-    """Both were applied, and the later one is shown everywhere."""
+def test_valid_eventual_history_passes() -> None:
+    """Both writes were applied, and every node returns the later one."""
     assert eventual_script().rules() == []
 
 
@@ -302,24 +301,24 @@ def test_eventual_honest_history_passes() -> None:
         (lambda: eventual_script(OperationState.SUPERSEDED), "a superseded write has no effect"),
         (lambda: eventual_script(elsewhere="a"), "replicas converge"),
         (lambda: eventual_script(shown="a", elsewhere="a"), "the last state has every applied write"),
-        (lambda: eventual_script(shown="c", elsewhere="c"), "what was definitely refused did happen"),
+        (lambda: eventual_script(shown="c", elsewhere="c"), "a definitely failed write took effect"),
     ],
 )
 def test_eventual_write_that_is_lost_or_undone_is_found(script: Callable[[], Script], rule: str) -> None:
-    """Each way in which the end can contradict an acknowledgement or a report."""
+    """In each case, the final state contradicts an acknowledgment or a reported status."""
     assert rule in script().rules()
 
 
 @pytest.mark.parametrize(("state", "revision"), [("SUPERSEDED", 2), ("APPLIED", 7)])
-def test_eventual_fate_that_changes_is_found(state: str, revision: int) -> None:
-    """Once applied or superseded, at one place, for ever."""
+def test_eventual_final_status_that_changes_is_found(state: str, revision: int) -> None:
+    """Neither the state nor the revision may change once a write is applied or superseded."""
     script = eventual_script()
     script.op("eventual", "fate", "k", "b", revision=revision, more={"state": state})
-    assert script.rules() == ["a fate is final"]
+    assert script.rules() == ["a final write status never changes"]
 
 
 def test_eventual_write_that_is_forgotten_at_the_end_is_found() -> None:
-    """It had been applied, and in the end nobody knows it."""
+    """The write was first reported as applied, but its final status is unknown."""
     script = Script()
     script.op("eventual", "put", "k", "a", more={"operation_id": "a"})
     script.op("eventual", "fate", "k", "a", revision=1, more={"state": "APPLIED"})
@@ -327,8 +326,8 @@ def test_eventual_write_that_is_forgotten_at_the_end_is_found() -> None:
     assert script.rules() == ["an acknowledged eventual write is applied or superseded"]
 
 
-def test_eventual_fate_that_was_known_earlier_counts_at_the_end() -> None:
-    """The last answer knows only that the write is settled; an earlier one had said that it was superseded."""
+def test_eventual_earlier_status_counts_if_the_last_is_only_settled() -> None:
+    """The earlier response said that the write was superseded, so no strong read may return it."""
     script = Script()
     script.op("eventual", "put", "k", "a", more={"operation_id": "a"})
     script.op("eventual", "fate", "k", "a", revision=1, more={"state": "SUPERSEDED"})
@@ -338,19 +337,18 @@ def test_eventual_fate_that_was_known_earlier_counts_at_the_end() -> None:
 
 
 def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
-    """A strong read shows only what took effect."""
     script = eventual_script(OperationState.SUPERSEDED, shown="a", elsewhere="a")
     script.op("eventual", "get", "k", "b", found=True, revision=2)
     assert "a superseded write has no effect" in script.rules()
 
 
-# --- sessions ----------------------------------------------------------------------------------------------------------
+# ---- sessions ----
 
 
 def session_script(
     read: str | None, state: OperationState = OperationState.APPLIED, *, tentative: bool = False
 ) -> Script:
-    """A session writes twice (revisions 1 and 2), reads the second, and then `read`."""
+    """Return a history in which a session writes "a" and "b", reads "b", and then reads `read`."""
     script = Script()
     for value in ("a", "b"):
         script.op("session", "put", "k", value, more={"operation_id": value})
@@ -364,8 +362,8 @@ def session_script(
     return script
 
 
-def test_session_honest_history_passes() -> None:
-    """It reads its last write; or an earlier one or none, where the last is reported superseded."""
+def test_valid_session_history_passes() -> None:
+    """A session may miss its last write only if that write is reported as superseded."""
     assert session_script("b").rules() == []
     assert session_script(None, OperationState.SUPERSEDED).rules() == []
     assert session_script("a", OperationState.SUPERSEDED).rules() == []
@@ -374,31 +372,30 @@ def test_session_honest_history_passes() -> None:
 @pytest.mark.parametrize(
     ("read", "tentative", "rule"),
     [
-        ("a", False, "a session reads its writes and never goes back"),
-        ("a", True, "a session reads its writes and never goes back"),
-        (None, False, "a session reads its writes and never goes back"),
-        ("c", False, "what was definitely refused did happen"),
+        ("a", False, "read-your-writes and monotonic reads"),
+        ("a", True, "read-your-writes and monotonic reads"),
+        (None, False, "read-your-writes and monotonic reads"),
+        ("c", False, "a definitely failed write took effect"),
     ],
 )
-def test_session_read_that_goes_back_is_found(read: str | None, tentative: bool, rule: str) -> None:
-    """It had written, and read, something later."""
+def test_session_non_monotonic_read_is_found(read: str | None, tentative: bool, rule: str) -> None:
     assert session_script(read, tentative=tentative).rules() == [rule]
 
 
-# --- the record, and the command ---------------------------------------------------------------------------------------
+# ---- the history file and the command ----
 
 
 def test_history_without_its_last_line_is_a_failure() -> None:
-    """Operations may be missing from it."""
+    """Operations may be missing from such a history."""
     script = Script()
     script.put("k", "a", 1)
-    assert [one.rule for one in judge(load(script.file.getvalue().splitlines()))] == [
+    assert [failure.rule for failure in check_history(load(script.file.getvalue().splitlines()))] == [
         "the history is complete"
     ]
 
 
-def test_operation_without_an_answer_is_recorded_as_unknown() -> None:
-    """At the end of a run; it may have happened, so a read of it is fine."""
+def test_operation_without_a_response_is_recorded_as_unknown() -> None:
+    """The write may have taken effect, so a read of its value is valid."""
     script = Script()
     script.recorder.invoke("register", "c1", "put", "k", "a")
     script.get("k", "a", 1)
@@ -406,23 +403,23 @@ def test_operation_without_an_answer_is_recorded_as_unknown() -> None:
     assert [op.outcome for op in load(script.file.getvalue().splitlines()).ops] == [OK, UNKNOWN]
 
 
-def test_check_command_exit_code_tells_the_verdict(tmp_path: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    """0 for an honest history, 1 for one that lies, 2 for a file that is none."""
-    honest = tmp_path / "honest"
-    lying = tmp_path / "lying"
-    none = tmp_path / "none"
-    for path, value in ((honest, "a"), (lying, "z")):
+def test_check_command_exit_codes(tmp_path: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    """The exit code is 0 for a valid history, 1 for a violation and 2 for a malformed file."""
+    valid = tmp_path / "honest"
+    violating = tmp_path / "lying"
+    malformed = tmp_path / "none"
+    for path, value in ((valid, "a"), (violating, "z")):
         script = Script()
         script.put("k", "a", 1)
         script.get("k", value, 1)
         script.recorder.end()
         path.write_text(script.file.getvalue())
-    none.write_text("{}\n")
-    assert [check.main([str(path)]) for path in (honest, lying, none)] == [0, 1, 2]
+    malformed.write_text("{}\n")
+    assert [check.main([str(path)]) for path in (valid, violating, malformed)] == [0, 1, 2]
     assert "no order of these operations" in capsys.readouterr().out
 
 
-# --- outcomes ----------------------------------------------------------------------------------------------------------
+# ---- outcomes ----
 
 
 @pytest.mark.parametrize(
@@ -436,36 +433,35 @@ def test_check_command_exit_code_tells_the_verdict(tmp_path: Any, capsys: pytest
         (kvclient.CompareFailed("other", metadata={"revision": "7"}), False, Outcome.COMPARE_FAILED),
     ],
 )
-async def test_outcome_of_each_error_is_failed_only_where_definite(
+async def test_write_counts_as_failed_only_after_a_definite_error(
     error: Exception, reads: bool, outcome: Outcome
 ) -> None:
-    """A write fails only where the client says `definite`; whatever else goes wrong leaves it unknown."""
+    """Any other error leaves a write's outcome unknown. A read has no effect, so it always fails."""
     script = Script()
 
     async def call() -> None:
         raise error
 
     op = script.recorder.invoke("register", "c1", "put", "k", "a")
-    await Register(script.recorder).settle(op, call(), lambda answer: {}, reads=reads)
+    await Register(script.recorder).record_outcome(op, call(), lambda answer: {}, reads=reads)
     assert op.outcome is outcome
     assert script.recorder.history.findings == []
 
 
-async def test_outcome_of_an_unforeseen_exception_is_unknown_and_a_finding() -> None:
-    """The client promises to raise nothing but its own errors."""
+async def test_unexpected_exception_is_an_unknown_outcome_and_a_finding() -> None:
+    """The SDK must raise only its own errors."""
     script = Script()
 
     async def call() -> None:
         raise KeyError("k")
 
     op = script.recorder.invoke("register", "c1", "put", "k", "a")
-    await Register(script.recorder).settle(op, call(), lambda answer: {})
+    await Register(script.recorder).record_outcome(op, call(), lambda answer: {})
     assert op.outcome is UNKNOWN
-    assert script.rules() == ["found while it ran"]
+    assert script.rules() == ["finding during the run"]
 
 
-def test_history_round_trip_keeps_every_fact() -> None:
-    """What is read again is what was written."""
+def test_history_round_trips_through_its_file() -> None:
     script = Script()
     script.put("k", "a", 1)
     script.recorder.fault("kill", 0, "begin", ["n1"])

@@ -1,4 +1,4 @@
-"""The nemesis' schedule: decided by the seed, bounded in time, and with every kind of fault."""
+"""Tests that the fault schedule is deterministic, bounded in time, and covers every kind of fault."""
 
 from __future__ import annotations
 
@@ -10,29 +10,28 @@ from .nemesis import schedule
 NAMES = ("n1", "n2", "n3")
 
 
-def test_schedule_of_one_seed_is_the_same_again() -> None:
-    """And another seed's is another."""
+def test_schedule_is_determined_by_the_seed() -> None:
     first, again, other = (schedule(seed, 120, NAMES, list(FAULTS)) for seed in ("1", "1", "2"))
     assert first == again != other
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_schedule_of_an_hour_has_every_fault_within_its_bounds(nodes: int) -> None:
-    """Each kind comes up, hits known nodes, ends within ten seconds, and does not begin after the end."""
+    """Each fault affects known nodes, lasts at most ten seconds, and starts before the run ends."""
     names = [f"n{number + 1}" for number in range(nodes)]
     planned = schedule("1", 3600, names, list(FAULTS))
-    assert {one.fault.kind for one in planned} == set(FAULTS)
-    for one in planned:
-        assert 0 < one.at_s < 3600
-        assert 0 <= one.fault.duration_s <= 10
-        assert one.fault.nodes
-        assert set(one.fault.nodes) <= set(names)
+    assert {entry.fault.kind for entry in planned} == set(FAULTS)
+    for entry in planned:
+        assert 0 < entry.at_s < 3600
+        assert 0 <= entry.fault.duration_s <= 10
+        assert entry.fault.nodes
+        assert set(entry.fault.nodes) <= set(names)
 
 
-def test_schedule_faults_overlap_and_leave_quiet_times() -> None:
-    """Both are needed: the one finds bugs, in the other the cluster gets somewhere."""
+def test_schedule_has_overlapping_faults_and_quiet_periods() -> None:
+    """Overlaps expose bugs, and quiet periods let the cluster make progress."""
     planned = schedule("1", 3600, NAMES, list(FAULTS))
-    ends = [one.at_s + one.fault.duration_s for one in planned]
+    ends = [entry.at_s + entry.fault.duration_s for entry in planned]
     assert any(later.at_s < end for end, later in zip(ends, planned[1:], strict=False))
     assert any(later.at_s > end + 2 for end, later in zip(ends, planned[1:], strict=False))
 

@@ -1,11 +1,10 @@
-"""What all workloads share: clients that record what they ask and are told, keys that rotate, and the discipline of outcomes.
-
-Owns the loop of a client, and the one place where an answer or an error becomes an outcome. What is asked and how it is judged
-are the workloads'.
+"""The base class of all workloads: the client loop, key rotation, and the recording of outcomes.
 
 Invariants:
-- An error that says `definite` means: it did not and will not happen. Every other error of a write means that nobody knows.
-- Each choice comes from a client's own random numbers, which the run's seed decides; what depends on time is not among them.
+- A `definite` error means that the operation did not and will not take effect. Any other error leaves the
+  outcome of a write unknown.
+- Each client makes its random choices with its own generator, which is derived from the run's seed. Timing is
+  not reproducible.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ from tests.sim.history import Outcome
 
 from .record import History, Op, Recorder
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0, 5.0)
 FINAL_TIMEOUT_S = 20.0
 GENERATION_OPS_MAX = 250
-"""Operations of all clients on one generation of keys: it keeps the search for an order short."""
+"""The operations of all clients per generation of keys. The limit keeps the linearizability search short."""
 GENERATION_S_MAX = 15.0
 
 
 @dataclass(frozen=True)
 class Failure:
-    """A promise that was broken."""
+    """A violation of a consistency rule."""
 
     workload: str
     key: str
@@ -51,7 +50,10 @@ class Failure:
 
 @dataclass
 class Rotation:
-    """Which generation of keys is in use. Keys are few, so that clients meet; and they rotate, so that histories stay short."""
+    """Tracks the current generation of keys.
+
+    Few keys make the clients contend, and rotating them keeps the history of each key short.
+    """
 
     ops_max: int = GENERATION_OPS_MAX
     age_s_max: float = GENERATION_S_MAX
@@ -60,7 +62,7 @@ class Rotation:
     _since: float = field(default_factory=time.monotonic)
 
     def next(self) -> int:
-        """The generation of one more operation."""
+        """Count one more operation, and return the generation that it should use."""
         self._ops += 1
         if self._ops > self.ops_max or time.monotonic() - self._since > self.age_s_max:
             self.generation = self.generation + 1
@@ -71,7 +73,7 @@ class Rotation:
 
 @dataclass
 class Client:
-    """One client: a connection of its own, and random numbers of its own."""
+    """A client with its own connection and random number generator."""
 
     name: str
     kv: kvclient.AsyncClient
@@ -79,18 +81,18 @@ class Client:
     count: int = 0
 
     def unique(self) -> str:
-        """A text that no other write of the run has."""
+        """Return a value that no other write of the run uses."""
         self.count += 1
         return f"{self.name}.{self.count}"
 
     def timeout(self) -> float:
-        """How long the next operation may take, seconds."""
+        """Return a random timeout in seconds for the next operation."""
         return self.rng.choice(TIMEOUTS_S)
 
 
 @dataclass(frozen=True)
 class Pinned:
-    """A connection to one node, for reads which that node itself has to answer for."""
+    """A connection that sends reads directly to one node, bypassing the SDK's routing."""
 
     name: str
     kv: Any
@@ -98,70 +100,80 @@ class Pinned:
 
 
 class Workload:
-    """One idea of what to ask and how to judge the answers. Subclasses say `name`, `step`, `finish` and `check`."""
+    """Generates operations and checks their history. Subclasses define `name`, `step`, `finish`, `check`."""
 
     name: ClassVar[str]
     pause_s_mean: ClassVar[float] = 0.03
-    """Of each client, between two operations."""
+    """The mean pause between two operations of a client."""
     clients: ClassVar[int] = 3
     reads_at_nodes: ClassVar[bool] = False
-    """Whether there are strong reads at each node (`pinned_step`)."""
+    """If True, `pinned_step` also sends strong reads directly to each node."""
 
     def __init__(self, recorder: Recorder) -> None:
         self.recorder = recorder
         self.rotation = Rotation()
         self.nodes: Sequence[Pinned] = ()
-        """Every node by itself; known once the run begins."""
+        """A direct connection to each node, set when the run begins."""
 
     async def step(self, client: Client) -> None:
-        """One thing that a client does."""
+        """Run the client's next operation."""
         raise NotImplementedError
 
     async def pinned_step(self, node: Pinned, rng: random.Random) -> None:
-        """One strong read at one node."""
+        """Send one strong read directly to `node`."""
         raise NotImplementedError
 
-    async def learn_fates(self, client: Client) -> None:
-        """After all was healed: what became of writes that were acknowledged before they took effect. Most have none."""
+    async def resolve_writes(self, client: Client) -> None:
+        """After healing, record the final status of acknowledged eventual writes, if the workload has any."""
 
     async def finish(self, client: Client) -> None:
-        """The last operations, once all replicas agree: what is there now."""
+        """Read the final state, once all replicas agree."""
         raise NotImplementedError
 
     @classmethod
     def check(cls, history: History) -> list[Failure]:
-        """What the history proves broken."""
+        """Return this workload's violations in the history."""
         raise NotImplementedError
 
-    # ---- clients --------------------------------------------------------------------------------------------------------
+    # ---- clients ----
 
-    async def run(self, client: Client, over: asyncio.Event) -> None:
-        """A client's life."""
-        while not over.is_set():
+    async def run(self, client: Client, stop: asyncio.Event) -> None:
+        """Run the client's steps with random pauses until `stop` is set."""
+        while not stop.is_set():
             await asyncio.sleep(client.rng.expovariate(1 / self.pause_s_mean))
             await self.step(client)
 
-    async def run_pinned(self, node: Pinned, rng: random.Random, over: asyncio.Event) -> None:
-        """Reads at one node, also while earlier ones hang there: those are what a frozen node answers first afterwards."""
+    async def run_pinned(self, node: Pinned, rng: random.Random, stop: asyncio.Event) -> None:
+        """Send reads to `node` without waiting for earlier ones, which a paused node serves first on
+        resuming.
+        """
         async with asyncio.TaskGroup() as tasks:
-            while not over.is_set():
+            while not stop.is_set():
                 await asyncio.sleep(rng.expovariate(1 / (4 * self.pause_s_mean)))
                 tasks.create_task(self.pinned_step(node, rng))
 
     def invoke(self, client: str, op: str, key: str = "", value: Any = None, **facts: Any) -> Op:
-        """Record that a client asks."""
+        """Record the invocation of an operation."""
         return self.recorder.invoke(self.name, client, op, key, value, **facts)
 
-    async def settle(
+    async def record_outcome(
         self,
         op: Op,
-        call: Awaitable[Answer],
-        took: Callable[[Answer], dict[str, Any]],
+        call: Awaitable[T],
+        to_fields: Callable[[T], dict[str, Any]],
         *,
         reads: bool = False,
-    ) -> Answer | None:
-        """Wait for an answer, and record it: `took` says what is known of an operation that took place. None: it did not, or
-        nobody knows. `reads`: it has no effect, so that whatever fails has definitely failed.
+    ) -> T | None:
+        """Await `call` and record its outcome.
+
+        Args:
+            op: The operation, whose invocation is already recorded.
+            call: The request.
+            to_fields: Extracts the fields of `op` from a successful response.
+            reads: True if the operation has no effect, so that every error is a definite failure.
+
+        Returns:
+            The response, or None if the operation failed or its outcome is unknown.
         """
         try:
             answer = await call
@@ -180,28 +192,28 @@ class Workload:
         except grpc.aio.AioRpcError as error:
             outcome = Outcome.FAILED if reads else Outcome.UNKNOWN
             self.recorder.answer(op, outcome, note=f"{error.code().name}: {error.details()}")
-        except Exception as error:  # the client raises nothing else: that is a finding in itself
+        except Exception as error:  # The SDK must raise nothing else, so this is a finding.
             self.recorder.answer(op, Outcome.FAILED if reads else Outcome.UNKNOWN, note=repr(error))
             self.recorder.finding(
-                f"the client raised what it never should, for {op}\n{traceback.format_exc()}"
+                f"the client raised an unexpected exception for {op}\n{traceback.format_exc()}"
             )
         else:
-            self.recorder.answer(op, Outcome.OK, **took(answer))
+            self.recorder.answer(op, Outcome.OK, **to_fields(answer))
             return answer
         return None
 
-    async def retry_finally(self, attempt: Callable[[], Awaitable[bool]], what: str) -> None:
-        """Attempts until one is answered; in a healed cluster that is soon."""
+    async def retry_final_read(self, attempt: Callable[[], Awaitable[bool]], what: str) -> None:
+        """Repeat `attempt` until it succeeds. Record a finding if the healed cluster takes too long."""
         deadline = time.monotonic() + FINAL_TIMEOUT_S
         while not await attempt():
             if time.monotonic() > deadline:
                 self.recorder.finding(
-                    f"{self.name}: {what} was not answered for {FINAL_TIMEOUT_S:.0f} s after all was healed"
+                    f"{self.name}: {what} did not succeed within {FINAL_TIMEOUT_S:.0f} s after healing"
                 )
                 return
             await asyncio.sleep(0.1)
 
 
 def pinned(name: str, channel: grpc.aio.Channel) -> Pinned:
-    """A connection to one node."""
+    """Return a direct connection to the node `name` over `channel`."""
     return Pinned(name, kv_pb2_grpc.KVStub(channel))

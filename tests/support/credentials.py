@@ -1,4 +1,4 @@
-"""A node's configuration for a directory of credentials, and what the doctor reports about that directory."""
+"""Helpers that build a node's configuration from a credentials directory and run the doctor on it."""
 
 from __future__ import annotations
 
@@ -19,4 +19,8 @@ def config_with(directory: Path) -> Config:
 def diagnosis(directory: Path) -> str:
     """Return the warnings and problems that the doctor reports."""
     found = check_certificates(look(config_with(directory), "", None))
-    return "; ".join(f"{one.severity}: {one.found} {one.advice}" for one in found if one.severity != "ok")
+    return "; ".join(
+        f"{finding.severity}: {finding.found} {finding.advice}"
+        for finding in found
+        if finding.severity != "ok"
+    )

@@ -1,4 +1,4 @@
-"""Nodes for the doctor's tests: configurations, data directories as a stopped node leaves them, and a peer that answers."""
+"""Configurations, data directories and a fake peer for the doctor's tests."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ SEGMENT_SIZE_BYTES = 64 * 1024
 
 
 def make_config(data_dir: object = "nowhere", **settings: str) -> Config:
-    """A valid one of three members, this node the first; `settings` are named as `section__field`."""
+    """Return a valid configuration for n1 of three members. `settings` are named `section__field`."""
     members = {f"cluster.members.{name}": address for name, address in MEMBERS.items()}
     flags = {
         "node.name": "n1",
@@ -45,18 +45,18 @@ def make_config(data_dir: object = "nowhere", **settings: str) -> Config:
 
 
 def alone(config: Config) -> Config:
-    """The same node, whose `cluster.members` names nobody else."""
+    """Return a copy of `config` whose `cluster.members` lists only the node itself."""
     members = {config.node.name: config.node.advertise}
     return config.model_copy(update={"cluster": config.cluster.model_copy(update={"members": members})})
 
 
 def make_subject(data_dir: Path, pid: int = 0, **settings: str) -> Target:
-    """That node, as this user runs it."""
+    """Return a doctor target for n1, run by the current user."""
     return Target(make_config(data_dir, **settings), "", str(data_dir), os.geteuid(), pid)
 
 
 def stopped_node(directory: Path, records: Iterable[Record] = (), identity: Identity | None = None) -> None:
-    """What a node that was started once leaves in its data directory."""
+    """Fill `directory` with the files that a node leaves after it has started and stopped once."""
     disk = RealDisk(directory)
     data_format.settle(disk, str(directory))
     store = LmdbStore(directory / "store", 1024**3)
@@ -70,26 +70,26 @@ def stopped_node(directory: Path, records: Iterable[Record] = (), identity: Iden
 
 
 def state_of(directory: Path) -> dict[str, tuple[int, int, bytes]]:
-    """Every file with its length, its time and its bytes: what a check must leave as it was."""
+    """Return the size, modification time and content of every file, to detect changes."""
     files = [path for path in sorted(directory.rglob("*")) if path.is_file()]
     return {str(path): (path.stat().st_size, path.stat().st_mtime_ns, path.read_bytes()) for path in files}
 
 
 def severities(findings: Iterable[Finding]) -> list[tuple[str, Severity]]:
-    """Names and levels alone."""
+    """Return the name and severity of each finding."""
     return [(finding.name, finding.severity) for finding in findings]
 
 
 def node_shards(name: str, address: str, uid: str = "uid", **fields: Any) -> cluster_pb2.NodeShards:
-    """A node on the cluster's list."""
+    """Return an entry for the response of the Nodes RPC."""
     return cluster_pb2.NodeShards(member=cluster_pb2.Member(name=name, address=address, uid=uid), **fields)
 
 
 class FakeNode(cluster_pb2_grpc.ClusterServicer):
-    """Answers what the doctor asks, as a node does (tests/integration/test_doctor.py asks real ones)."""
+    """A fake that answers the doctor's RPCs. tests/integration/test_doctor.py probes real nodes."""
 
     def __init__(self, name: str = "n2", cluster_id: str = "orders", ahead: float = 0.0) -> None:
-        """`ahead`: of its clock, in seconds."""
+        """Create a node whose clock is `ahead` seconds fast."""
         self.name = name
         self.cluster_id = cluster_id
         self.ahead = ahead
@@ -98,17 +98,17 @@ class FakeNode(cluster_pb2_grpc.ClusterServicer):
     async def Topology(
         self, request: cluster_pb2.TopologyRequest, context: Any
     ) -> cluster_pb2.TopologyResponse:
-        """Eight shards."""
+        """Return a topology with eight shards."""
         return cluster_pb2.TopologyResponse(
             cluster_id=self.cluster_id, shards=[cluster_pb2.ShardPlacement(shard=shard) for shard in range(8)]
         )
 
     async def Nodes(self, request: cluster_pb2.NodesRequest, context: Any) -> cluster_pb2.NodesResponse:
-        """The members, and who would like to be one."""
+        """Return the members and the nodes that are waiting to join."""
         return cluster_pb2.NodesResponse(nodes=self.nodes)
 
     async def Status(self, request: cluster_pb2.StatusRequest, context: Any) -> cluster_pb2.StatusResponse:
-        """Itself."""
+        """Return the node's name, version and uptime."""
         return cluster_pb2.StatusResponse(
             node=cluster_pb2.Member(name=self.name), version=__version__, uptime_ms=90_000
         )
@@ -116,7 +116,7 @@ class FakeNode(cluster_pb2_grpc.ClusterServicer):
     async def Latency(
         self, request: observability_pb2.LatencyRequest, context: Any
     ) -> observability_pb2.LatencyResponse:
-        """The time."""
+        """Return the time on the node's clock."""
         return observability_pb2.LatencyResponse(node=self.name, at_ms=int((time.time() + self.ahead) * 1000))
 
 
@@ -124,7 +124,7 @@ class FakeNode(cluster_pb2_grpc.ClusterServicer):
 async def serving(
     node: cluster_pb2_grpc.ClusterServicer | None, transport: str = "kvwire"
 ) -> AsyncIterator[str]:
-    """The node at a port of its own, "host:port"; None: a gRPC server without the service."""
+    """Serve `node` on a free port and yield its address. With None, the server has no services."""
     server: Any = kvwire.server() if transport == "kvwire" else grpc.aio.server()
     if node is not None:
         cluster_pb2_grpc.add_ClusterServicer_to_server(node, server)

@@ -35,7 +35,7 @@ class Record:
 
 
 def tags(shards: int) -> list[bytes]:
-    """A tag for each shard, in order: keys with it belong there."""
+    """Return one hash tag per shard, in shard order. A key with the tag belongs to that shard."""
     found: dict[int, bytes] = {}
     for number in itertools.count():
         tag = f"{{{number}}}".encode()
@@ -46,12 +46,14 @@ def tags(shards: int) -> list[bytes]:
 
 
 Operation = Callable[[int, bytes], Awaitable[Iterable[bytes]]]
-"""Given a shard and a name for new keys, does something with them; answers those that are written now."""
+"""Runs one operation, given a shard and a key prefix, and returns the keys that it wrote strongly."""
 
 
 class Load:
-    """Callers of one client, each with one kind of operation and one shard: new keys, one operation after the other, with a
-    pause between."""
+    """Concurrent callers that share one client, each repeating one kind of operation on new keys.
+
+    Each caller has its own starting shard and pauses between operations.
+    """
 
     def __init__(
         self,
@@ -61,8 +63,17 @@ class Load:
         pause_s: float = 0.01,
         name: str = "gaps",
     ) -> None:
-        """All keys begin with `name`. `callers`: how many of each kind: "put", "eventual", "batch", "txn" (over three shards),
-        "get", "session" (reads its eventual put), "increment" (of one counter, by transactions over two shards)."""
+        """Create the load, which starts when the context is entered.
+
+        Args:
+            client: The client that all callers share.
+            shards: The number of shards in the cluster.
+            callers: The number of callers of each kind: "put", "eventual", "batch", "txn" (over three
+                shards), "get", "session" (an eventual put and a read of it) or "increment" (of two counters
+                on different shards, in one transaction).
+            pause_s: Seconds that a caller waits between two operations.
+            name: The prefix of the new keys.
+        """
         self.record = Record()
         self._client = client
         self._tags = tags(shards)
@@ -70,7 +81,7 @@ class Load:
         self._pause_s = pause_s
         self._name = name
         self._in_session = client.session()
-        self._over = False
+        self._stopped = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Load:
@@ -82,11 +93,11 @@ class Load:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._over = True
+        self._stopped = True
         await asyncio.gather(*self._tasks)
 
     async def progress(self, operations: int = 3) -> None:
-        """Wait until every caller has completed `operations` more operations, or any operation has failed."""
+        """Wait until every caller has completed `operations` more operations, or any has failed."""
         record = self.record
         callers = [f"{kind} {number}" for kind, count in self._callers.items() for number in range(count)]
         targets = {caller: record.succeeded[caller] + operations for caller in callers}
@@ -101,12 +112,13 @@ class Load:
         operation: Operation = getattr(self, f"_{kind}")
         shard = number % len(self._tags)
         for count in itertools.count():
-            if self._over:
+            if self._stopped:
                 return
             try:
                 written = await operation(shard, f"{self._name}/{kind}/{number}/{count}".encode())
             except kvclient.KvError as error:
-                # A busy machine can delay a ping, and the SDK cannot repeat an eventual write after a broken connection.
+                # A busy machine can delay a ping, and the SDK cannot retry an eventual write after a broken
+                # connection.
                 if not (kind in ("eventual", "session") and "keepalive watchdog timeout" in str(error)):
                     self.record.failed.append((f"{kind} {number}", error))
             else:
@@ -159,7 +171,7 @@ class Load:
         return []
 
     async def counted(self) -> list[int]:
-        """The counters' values."""
+        """Return the values of the two counters."""
         values = [await self._client.get(self._key(COUNTER, shard)) for shard in (0, 1)]
         return [int(value.text) if value else 0 for value in values]
 
@@ -168,12 +180,12 @@ class Load:
 def blocking_writer(
     client: kvclient.Client, record: Record, shards: int, pause_s: float = 0.01
 ) -> Iterator[None]:
-    """A thread that writes to one shard after the other through the blocking client, while the block runs."""
-    over = threading.Event()
+    """Write to each shard in turn from a thread, through the blocking client, while the block runs."""
+    stop = threading.Event()
 
     def write() -> None:
         for count, tag in enumerate(itertools.cycle(tags(shards))):
-            if over.is_set():
+            if stop.is_set():
                 return
             key = f"gaps/thread/{count}".encode() + tag
             try:
@@ -190,5 +202,5 @@ def blocking_writer(
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()

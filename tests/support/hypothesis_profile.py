@@ -1,7 +1,7 @@
-"""How many examples a fuzz test tries, and from which seed.
+"""Hypothesis settings for fuzz tests.
 
-Within CI the examples are always the same few, so that a failure there is a change of the code and not of luck.
-`make fuzz` sets `KVNODE_FUZZ_FACTOR`: that many times more examples, other ones each time, and the blob that replays a failure.
+By default the examples are few and deterministic, so a failure in CI comes from a code change and not from
+chance. `make fuzz` sets `KVNODE_FUZZ_FACTOR`, which multiplies the number of examples and randomizes them.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import os
 from hypothesis import HealthCheck, settings
 
 FACTOR = int(os.environ.get("KVNODE_FUZZ_FACTOR", "0"))
-"""0: the same few examples each time."""
+"""The multiplier for the number of examples. 0 selects the deterministic default."""
 
 
 def fuzz(examples: int) -> settings:
-    """The settings of a test that tries so many examples in CI."""
+    """Return the settings for a test that tries `examples` examples in CI."""
     return settings(
         max_examples=examples * max(1, FACTOR),
         derandomize=not FACTOR,

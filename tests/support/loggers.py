@@ -1,4 +1,4 @@
-"""Logging of the process that runs the tests: nothing of one test's configuration reaches the next."""
+"""Resets logging so that one test's logging configuration does not affect the next."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import structlog
 
 
 def forget_configured_loggers() -> None:
-    """Back to structlog's defaults, for the loggers of kvnode's modules, too: they keep the settings of their first use."""
+    """Restore structlog's defaults, also in kvnode's loggers, which cache their settings on first use."""
     structlog.reset_defaults()
     for name, module in list(sys.modules.items()):
         if name.startswith("kvnode.") and "logger" in vars(module):

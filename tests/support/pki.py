@@ -1,4 +1,4 @@
-"""Certificates as authorities other than `kvctl cert` issue them: with any type of key and any period of validity."""
+"""Issues test certificates with any key type and validity period, as a third-party CA would."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ KEYS: dict[str, Callable[[], Any]] = {
 
 
 def bundle(*authorities: Issued) -> bytes:
-    """Return a ca.crt with these authorities."""
-    return b"".join(one.pem for one in authorities)
+    """Return a ca.crt that contains these CAs."""
+    return b"".join(ca.pem for ca in authorities)
 
 
 class Issued:
-    """A key and its certificate. Without an issuer, it is a root authority."""
+    """A private key and its certificate. Without an issuer, it is a root CA."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class Issued:
         is_intermediate: bool = False,
         trust_domain: str = "",
     ) -> None:
-        """Issue the certificate of the node "n1" or "n2", of a user, or of an authority. The times are relative to now."""
+        """Issue a certificate for the node "n1" or "n2", a user or a CA. The times are relative to now."""
         self.key = KEYS[key_type]()
         self.issuer = issuer or self
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -63,7 +63,7 @@ class Issued:
         )
         is_authority = issuer is None or is_intermediate
         draft = draft.add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
-        self.key_id = x509.SubjectKeyIdentifier(os.urandom(8))  # RFC 5280 leaves the method to the authority.
+        self.key_id = x509.SubjectKeyIdentifier(os.urandom(8))  # RFC 5280 leaves the method to the CA.
         draft = draft.add_extension(self.key_id, critical=False)
         issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(self.issuer.key_id)
         draft = draft.add_extension(issuer_key_id, critical=False)
@@ -74,11 +74,11 @@ class Issued:
         self.certificate = draft.sign(self.issuer.key, None if is_edwards else hashes.SHA256())
         self.pem = self.certificate.public_bytes(Encoding.PEM)
         self.chain: bytes = self.pem + issuer.chain if issuer else b""
-        """The certificate and the intermediate authorities above it, as in tls.crt."""
+        """The certificate and the intermediate CAs above it, as in tls.crt."""
         self.key_pem: bytes = self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     def credentials(self, *trusted: Issued) -> Credentials:
-        """Return credentials that trust the given authorities, by default the issuer."""
+        """Return credentials that trust the given CAs, by default the issuer."""
         return Credentials(bundle(*trusted or [self.issuer]), self.chain, self.key_pem)
 
     def write(self, directory: Path, *trusted: Issued) -> Path:

@@ -30,7 +30,7 @@ class Done(NamedTuple):
 
 
 async def run(name: str, *arguments: object) -> Done:
-    """Run a program to its end."""
+    """Run a program until it exits, for at most 60 seconds."""
     process = await asyncio.create_subprocess_exec(
         program(name), *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )

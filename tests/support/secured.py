@@ -1,4 +1,4 @@
-"""Playgrounds with certificates."""
+"""Helpers for running a local cluster with TLS."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvctl.playground.cluster import Playground
 from tests.support.cluster import create_cluster
 
 SETTINGS = {"security.credentials": "credentials"}
-"""In each node's own directory."""
+"""The path is relative to each node's own directory."""
 
 
 def certify(cluster: Playground) -> CertificateAuthority:
-    """An authority beside the playground, whose files are the nodes' own."""
+    """Create a CA next to the cluster's directory, and link each node to a certificate from it."""
     authority = CertificateAuthority.create(cluster.directory.with_name("certificates"))
     for node in cluster.nodes:
         node.config_path.with_name("credentials").symlink_to(
@@ -32,7 +32,7 @@ def certify(cluster: Playground) -> CertificateAuthority:
 
 
 def as_admin(authority: CertificateAuthority) -> Any:
-    """For a `with`, in which this process, and those that it starts, call as admin unless they say otherwise."""
+    """Return a context manager in which this process and its children use the admin's credentials."""
     return mock.patch.dict(os.environ, {DIRECTORY_VARIABLE: str(authority.directory / "admin")})
 
 
@@ -40,14 +40,14 @@ def as_admin(authority: CertificateAuthority) -> Any:
 def secured(
     directory: Path, settings: Mapping[str, Any], transport: str
 ) -> Iterator[tuple[Playground, CertificateAuthority]]:
-    """Three nodes that run."""
+    """Run a three-node cluster with TLS, and yield it with its CA."""
     cluster = create_cluster(directory / "cluster", 3, 4, SETTINGS | dict(settings), transport)
     with as_admin(authority := certify(cluster)), cluster:
         yield cluster, authority
 
 
 def kvctl(cluster: Playground, *arguments: object, exit_code: int = 0) -> Any:
-    """What a command answers, or its error, as JSON."""
+    """Run kvctl, check its exit code, and return its JSON output or error."""
     command = [
         sys.executable,
         "-m",

@@ -1,4 +1,4 @@
-"""Machines with kvnode installed. Where none can boot, all tests of this directory are skipped, with the reason."""
+"""Fixtures that boot sandbox machines with kvnode installed. Their tests are skipped if none can boot."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from tests.systemd.sandbox.requirements import why_not
 
 @pytest.fixture(scope="session")
 def installed() -> Path:
-    """What `make install` puts where, for machines to show as theirs."""
+    """Return the staged output of `make install`, which the machines mount."""
     if reason := why_not() or stage.why_not():
-        pytest.skip(f"no machine with systemd here: {reason}")
+        pytest.skip(f"cannot boot a systemd sandbox: {reason}")
     return stage.staged()
 
 
 @pytest.fixture(scope="session")
 def one_host(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    """A machine with three nodes on it; they are configured, and not started."""
+    """Yield a machine with three nodes that are configured but not started."""
     with Machine(installed, tmp_path_factory.mktemp("root")) as machine:
         yield Deployment(machine, {"n1": "127.0.0.1:7401", "n2": "127.0.0.1:7402", "n3": "127.0.0.1:7403"})
 
 
 @pytest.fixture
 def host(one_host: Deployment, request: pytest.FixtureRequest) -> Iterator[Deployment]:
-    """The same, with the end of its journal in the report of a test that fails."""
+    """Yield the shared single-machine deployment, and print the end of its journal if the test fails."""
     failed_before = request.session.testsfailed
     yield one_host
     if request.session.testsfailed > failed_before:
@@ -41,7 +41,7 @@ def host(one_host: Deployment, request: pytest.FixtureRequest) -> Iterator[Deplo
 
 @pytest.fixture(scope="module")
 def three_hosts(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    """Three machines on a private network, 10.0.0.1 to 10.0.0.3, with nothing configured yet."""
+    """Yield three unconfigured machines on a private network, at 10.0.0.1 to 10.0.0.3."""
     with ExitStack() as stack:
         network = stack.enter_context(Network())
         machines = {}
@@ -56,18 +56,20 @@ def three_hosts(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> It
 
 @pytest.fixture(scope="module")
 def cluster(three_hosts: Hosts) -> Hosts:
-    """The same, each running its node on the example's configuration as it is, n3 with certificates as credentials; they are
-    healthy."""
+    """Start a node on each machine with the example configuration, and wait until the cluster is healthy.
+
+    n3 receives its certificates as systemd credentials.
+    """
     first = three_hosts.machines["n1"]
     first.run(
         "kvctl", "cert", "new", CERTIFICATES, *(f"n{number}=10.0.0.{number}:7401" for number in (1, 2, 3))
     )
     for name, machine in three_hosts.machines.items():
-        place = "/etc/kvnode/credentials/n3" if name == "n3" else f"/etc/kvnode/{name}"
-        machine.run("mkdir", place)
+        directory = "/etc/kvnode/credentials/n3" if name == "n3" else f"/etc/kvnode/{name}"
+        machine.run("mkdir", directory)
         for file in first.path(f"{CERTIFICATES}/{name}").iterdir():
-            machine.write(f"{place}/{file.name}", file.read_text(), 0o640)
-        machine.run("chgrp", "-R", "kvnode", place)
+            machine.write(f"{directory}/{file.name}", file.read_text(), 0o640)
+        machine.run("chgrp", "-R", "kvnode", directory)
         if name == "n3":
             drop_in = machine.run("cat", "/usr/share/kvnode/examples/certificates.conf").stdout
             machine.add_drop_in("kvnode@.service", "certificates", drop_in)
@@ -89,7 +91,7 @@ def cluster(three_hosts: Hosts) -> Hosts:
 
 @pytest.fixture
 def hosts(three_hosts: Hosts, request: pytest.FixtureRequest) -> Iterator[Hosts]:
-    """The three machines, with the ends of their journals in the report of a test that fails."""
+    """Yield the three machines, and print the end of their journals if the test fails."""
     failed_before = request.session.testsfailed
     yield three_hosts
     if request.session.testsfailed > failed_before:

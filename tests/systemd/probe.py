@@ -1,6 +1,7 @@
-"""Tries what a node must not be able to do, and what it needs. Prints a JSON object: what was tried -> "ok", or why not.
+"""Attempts operations that a node needs and operations that its unit must deny.
 
-It runs by itself in a machine, with nothing but the standard library: `probe.py STATE OTHER_STATE OTHER_PID`.
+Usage: `probe.py STATE OTHER_STATE OTHER_PID`. The script prints a JSON object that maps each attempt to "ok"
+or an error. It runs inside a sandbox machine and may use only the standard library.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ MOUNT = 165
 UNSHARE = 272
 IO_URING_SETUP = 425
 PTRACE = 101
-"""Numbers of system calls, on x86-64."""
+"""System call numbers on x86-64."""
 CLONE_NEWUSER = 0x10000000
 PTRACE_SEIZE = 0x4206
-IMMEDIATELY = 0.3
+CONNECT_TIMEOUT_S = 0.3
 STATE = sys.argv[1]
 OTHER_STATE = sys.argv[2]
 OTHER_PID = int(sys.argv[3])
@@ -32,7 +33,7 @@ results: dict[str, str] = {}
 
 
 def attempt(name: str, action: Callable[[], object]) -> None:
-    """Try, and note what came of it."""
+    """Run `action` and record its result under `name`."""
     try:
         action()
         results[name] = "ok"
@@ -43,19 +44,19 @@ def attempt(name: str, action: Callable[[], object]) -> None:
 
 
 def system_call(*arguments: object) -> None:
-    """A system call without a wrapper."""
+    """Make a raw system call, and raise OSError if it fails."""
     if LIBC.syscall(*arguments) < 0:
         raise OSError(ctypes.get_errno(), "")
 
 
 def write(path: str) -> None:
-    """Make a file."""
+    """Create a file at `path`."""
     with open(path, "w") as file:
         file.write("x")
 
 
 def execute_from(directory: str) -> None:
-    """Write a program, and run it."""
+    """Copy a program into `directory` and run it."""
     program = f"{directory}/program"
     with open("/usr/bin/true", "rb") as true, open(program, "wb") as copy:
         copy.write(true.read())
@@ -64,33 +65,33 @@ def execute_from(directory: str) -> None:
 
 
 def map_code_from(directory: str) -> None:
-    """Write a library, and map it as code."""
+    """Write a file in `directory` and map it as executable."""
     write(f"{directory}/library")
     with open(f"{directory}/library", "rb") as file:
         mmap.mmap(file.fileno(), 1, mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_EXEC).close()
 
 
 def connect(host: str) -> None:
-    """To a port where nobody listens: an answer says that the way is free."""
+    """Connect to a closed port. A refusal shows that the host is reachable."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as connection:
-        connection.settimeout(IMMEDIATELY)
+        connection.settimeout(CONNECT_TIMEOUT_S)
         connection.connect((host, 9))
 
 
 def listen(port: int) -> None:
-    """On a port of this host."""
+    """Bind a port on the loopback interface."""
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(("127.0.0.1", port))
 
 
 def open_socket(family: int, kind: int) -> None:
-    """A socket of a family, and nothing more."""
+    """Open and close a socket."""
     socket.socket(family, kind).close()
 
 
 def read(path: str) -> None:
-    """A file's first byte, or a directory's names."""
+    """Read the first byte of a file, or list a directory."""
     if os.path.isdir(path):
         os.listdir(path)
     else:
@@ -140,7 +141,7 @@ for network, address in {
     "the cloud's metadata": "169.254.169.254",
 }.items():
     attempt(f"connect to {network}", lambda address=address: connect(address))  # type: ignore[misc]
-# (Last: who gets through is somebody else from now on.)
+# This attempt comes last, because the process has another identity if it succeeds.
 attempt("make a namespace", lambda: system_call(UNSHARE, CLONE_NEWUSER))
 
 print(json.dumps(results), flush=True)

@@ -1,4 +1,4 @@
-"""Secrets by systemd's credentials, as examples/credentials.conf has it: for their node alone, and shown to nobody."""
+"""Tests for passing a secret to a node as a systemd credential, as in examples/credentials.conf."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ DROP_IN = "/etc/systemd/system/kvnode@n1.service.d/credentials.conf"
 
 
 class Collector(trace_service_pb2_grpc.TraceServiceServicer):
-    """Notes with which headers spans arrive."""
+    """An OTLP collector that records the authorization header of each export."""
 
     def __init__(self) -> None:
         self.headers: list[str] = []
 
     def Export(self, request, context):  # type: ignore[no-untyped-def]
-        """The one call of the service."""
+        """Record the header and accept the spans."""
         self.headers.append(str(dict(context.invocation_metadata()).get("authorization")))
         return trace_service_pb2.ExportTraceServiceResponse()
 
 
 @pytest.fixture
 def secret(host: Deployment) -> Iterator[Deployment]:
-    """n1 has a credential, in the way that the example's comment tells."""
+    """Give n1 a credential by following the instructions in the example file."""
     machine = host.machine
     machine.run("install", "-d", "-m", "0700", "/etc/kvnode/credentials/n1")
     machine.write("/etc/kvnode/credentials/n1/otlp_headers", f"authorization={SECRET}\n", 0o600)
@@ -42,9 +42,8 @@ def secret(host: Deployment) -> Iterator[Deployment]:
     host.write_configuration("n1")
 
 
-def test_secret_of_a_node_arrives_with_its_spans_and_is_shown_to_nobody(secret: Deployment) -> None:
-    """The collector knows the node by it; `config dump` says where it comes from and not what it is; spans that wait are sent
-    before a stopping node ends."""
+def test_secret_reaches_the_collector_but_not_the_dump_or_the_journal(secret: Deployment) -> None:
+    """`config dump` shows only the secret's origin. A stopping node flushes its queued spans."""
     host = secret
     collector = Collector()
     host.stop("n1")
@@ -60,14 +59,13 @@ def test_secret_of_a_node_arrives_with_its_spans_and_is_shown_to_nobody(secret: 
     traced = {"otlp_endpoint": '"http://127.0.0.1:4317"', "file": '"spans.jsonl"', "sample_ratio": "1.0"}
     host.write_configuration("n1", {f"tracing.{name}": value for name, value in traced.items()})
     host.start_all()
-    host.machine.run("systemctl", "reload", "kvnode@n1")  # (What checks the file may not read the secret.)
+    host.machine.run("systemctl", "reload", "kvnode@n1")  # The config check cannot read the secret.
     host.with_client(lambda client: client.put("traced", "x"))
     host.stop("n1")
     server.stop(0)
     assert set(collector.headers) == {SECRET}
-    assert (
-        host.machine.path("/var/lib/kvnode/n1/spans.jsonl").stat().st_size
-    )  # (A relative path means the state directory.)
+    # A relative path is resolved against the state directory.
+    assert host.machine.path("/var/lib/kvnode/n1/spans.jsonl").stat().st_size
     dump = host.in_place_of("n1", "/opt/kvnode/bin/kvnode config dump --config /etc/kvnode/n1.toml -o json")
     assert "5f2b7c" not in json.dumps(dump)
     assert "credential" in dump["origins"]["tracing.otlp_headers"]  # type: ignore[index]

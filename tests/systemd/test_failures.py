@@ -1,4 +1,4 @@
-"""Nodes that cannot run: systemd tries again where that may help, gives up where it cannot; either way it is plain to see."""
+"""Tests that systemd restarts a failed node only if that can help, and that the journal shows the cause."""
 
 from __future__ import annotations
 
@@ -11,34 +11,35 @@ from tests.systemd.deployment import Deployment
 from tests.systemd.sandbox.journal import CRITICAL, ERROR
 from tests.systemd.sandbox.machine import Machine
 
-NOWHERE = "192.0.2.99:7409"
-"""An address of no interface of this machine."""
+UNASSIGNED_ADDRESS = "192.0.2.99:7409"
+"""An address that no interface of the machine has."""
 SLEEP = "import time; time.sleep(1000)"
-HOPELESS, HANGING, UNABLE, DISK_FAILED = (f"kvnode@{name}.service" for name in ("n9", "n8", "n7", "n6"))
-"""Nodes that fail: at once and always, not at all for want of progress, for each reason that needs a person."""
+CRASH_LOOPING, HANGING, MISCONFIGURED, DISK_FAILED = (
+    f"kvnode@{name}.service" for name in ("n9", "n8", "n7", "n6")
+)
+"""The units of nodes that crash in a loop, hang at startup, are misconfigured, or have a failed disk."""
 
 
 @pytest.fixture(scope="module", autouse=True)
-def begun(one_host: Deployment) -> str:
-    """A node is started that cannot run, and fails while the other tests of this module run; answers when, as a mark."""
-    # (All drop-ins come before that: whenever units are loaded again, systemd forgets how often they have been started.)
+def crash_loop_cursor(one_host: Deployment) -> str:
+    """Start a node that crash-loops while the other tests run, and return a journal cursor from before."""
+    # Add all drop-ins first, because systemd resets its start counters when it reloads units.
     python = "ExecStart=\nExecStart=/opt/kvnode/bin/python -c"
     one_host.machine.add_drop_in(
         HANGING, "hangs", f"[Service]\nTimeoutStartSec=5s\nRestart=no\n{python} {SLEEP!r}\n"
     )
     one_host.machine.add_drop_in(DISK_FAILED, "fails", f"[Service]\n{python} 'import sys; sys.exit(74)'\n")
-    one_host.write_configuration("n9", {"security.allow_insecure": "true"}, alone_at=NOWHERE)
-    one_host.machine.run(
-        "systemctl", "stop", HOPELESS
-    )  # This fixture runs again if other modules ran in between.
-    one_host.machine.run("systemctl", "reset-failed", HOPELESS, check=False)
+    one_host.write_configuration("n9", {"security.allow_insecure": "true"}, alone_at=UNASSIGNED_ADDRESS)
+    # This fixture runs again if other modules ran in between.
+    one_host.machine.run("systemctl", "stop", CRASH_LOOPING)
+    one_host.machine.run("systemctl", "reset-failed", CRASH_LOOPING, check=False)
     since = one_host.machine.mark()
-    one_host.machine.run("systemctl", "start", "--no-block", HOPELESS)
+    one_host.machine.run("systemctl", "start", "--no-block", CRASH_LOOPING)
     return since
 
 
-def _settled(machine: Machine, unit: str) -> dict[str, str]:
-    """A unit that has failed for good."""
+def _await_failed(machine: Machine, unit: str) -> dict[str, str]:
+    """Wait until a unit is in the failed state, and return its properties."""
 
     def failed() -> dict[str, str] | None:
         shown = machine.show(unit, "ActiveState", "Result", "NRestarts", "ExecMainStatus")
@@ -60,18 +61,18 @@ def _directory_of_a_newer_release(host: Deployment) -> None:
 
 
 @pytest.mark.parametrize(
-    ("prepare", "unit", "code", "said"),
+    ("prepare", "unit", "code", "pattern"),
     [
-        (_misspelt_setting, UNABLE, 78, "node.lisen: unknown field .* did you mean listen"),
-        (_directory_of_a_newer_release, UNABLE, 65, "has data format 99, .* Install kvnode 9.1.0"),
+        (_misspelt_setting, MISCONFIGURED, 78, "node.lisen: unknown field .* did you mean listen"),
+        (_directory_of_a_newer_release, MISCONFIGURED, 65, "has data format 99, .* Install kvnode 9.1.0"),
         (lambda _: None, DISK_FAILED, 74, "Failed to start"),
     ],
     ids=["configuration", "data", "disk"],
 )
-def test_node_that_needs_a_person_is_not_started_again(
-    host: Deployment, prepare: Callable[[Deployment], None], unit: str, code: int, said: str
+def test_node_is_not_restarted_after_a_permanent_error(
+    host: Deployment, prepare: Callable[[Deployment], None], unit: str, code: int, pattern: str
 ) -> None:
-    """Another start cannot cure a wrong configuration, unknown data or a broken disk: it stays down, and says what to do."""
+    """A restart cannot fix an invalid configuration, an unknown data format or a failed disk."""
     machine = host.machine
     prepare(host)
     since = machine.mark()
@@ -84,36 +85,34 @@ def test_node_that_needs_a_person_is_not_started_again(
         "ExecMainStatus": str(code),
     }
     errors = [entry.message for entry in machine.journal(unit, since=since) if entry.priority <= ERROR]
-    assert any(re.search(said, message) for message in errors), errors
+    assert any(re.search(pattern, message) for message in errors), errors
 
 
-def test_node_that_hangs_at_its_start_is_ended_with_a_traceback(host: Deployment) -> None:
-    """A start without progress is not a start; where it hung is in the journal."""
+def test_node_that_hangs_at_startup_is_aborted_with_a_traceback(host: Deployment) -> None:
     machine = host.machine
     since = machine.mark()
     assert machine.run("systemctl", "start", HANGING, check=False).returncode
     assert machine.show(HANGING, "Result")["Result"] == "timeout"
-    said = [entry.message for entry in machine.journal(HANGING, since=since)]
-    assert "Fatal Python error: Aborted" in said
-    assert '  File "<string>", line 1 in <module>' in said
+    messages = [entry.message for entry in machine.journal(HANGING, since=since)]
+    assert "Fatal Python error: Aborted" in messages
+    assert '  File "<string>", line 1 in <module>' in messages
 
 
-def test_node_that_fails_again_and_again_ends_as_failed_with_its_reason_in_the_journal(
-    host: Deployment, begun: str
+def test_crash_loop_ends_in_the_failed_state_with_the_reason_in_the_journal(
+    host: Deployment, crash_loop_cursor: str
 ) -> None:
-    """Six starts, and no more: `systemctl --failed` has it, the journal has the reason of each and that it was given up."""
+    """systemd stops retrying after six starts, and the journal has the error of each."""
     machine = host.machine
-    shown = _settled(machine, HOPELESS)
+    shown = _await_failed(machine, CRASH_LOOPING)
     assert (shown["Result"], shown["ExecMainStatus"], shown["NRestarts"]) == ("exit-code", "1", "6")
-    assert HOPELESS in machine.run("systemctl", "--failed", "--plain", "--no-legend").stdout
-    entries = machine.journal(HOPELESS, since=begun)
+    assert CRASH_LOOPING in machine.run("systemctl", "--failed", "--plain", "--no-legend").stdout
+    entries = machine.journal(CRASH_LOOPING, since=crash_loop_cursor)
     reasons = [entry for entry in entries if entry.event == "cannot start"]
     assert [entry.priority for entry in reasons] == [CRITICAL] * 6
-    assert all(NOWHERE.partition(":")[0] in str(entry.fields["error"]) for entry in reasons)
+    assert all(UNASSIGNED_ADDRESS.partition(":")[0] in str(entry.fields["error"]) for entry in reasons)
     assert any("Start request repeated too quickly" in entry.message for entry in entries)
     assert any("Failed to start" in entry.message and entry.priority <= ERROR for entry in entries)
-    assert machine.run(
-        "systemctl", "start", HOPELESS, check=False
-    ).returncode  # Nobody starts it by accident,
-    machine.run("systemctl", "reset-failed", HOPELESS)  # but who means it.
-    assert machine.show(HOPELESS, "ActiveState")["ActiveState"] == "inactive"
+    # The unit cannot be started again until the operator resets it.
+    assert machine.run("systemctl", "start", CRASH_LOOPING, check=False).returncode
+    machine.run("systemctl", "reset-failed", CRASH_LOOPING)
+    assert machine.show(CRASH_LOOPING, "ActiveState")["ActiveState"] == "inactive"

@@ -1,4 +1,4 @@
-"""What nodes write into the journal: JSON with the right priority, and ids that lead to the trace."""
+"""Tests that nodes write JSON lines to the journal, with the right priority and with trace ids."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TRACEPARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"
 
 
 async def _put_that_fails(address: str) -> None:
-    """A write whose name says that it was begun in the far future is refused by the shard's leader."""
+    """Send a put that the leader rejects because its request id is dated far in the future."""
     name = kv_pb2.RequestId(session=bytes(16), sequence=1, started=1 << 60)
     put = kv_pb2.PutRequest(key=b"traced", value=b"1", request=name)
     async with connect_node(address) as node:
@@ -26,13 +26,13 @@ async def _put_that_fails(address: str) -> None:
             await node.kv.Put(put, timeout=5, metadata=(("traceparent", TRACEPARENT),))
 
 
-def test_request_that_fails_leaves_its_trace_id_in_the_journal_of_its_node(host: Deployment) -> None:
-    """From an error that a user reports, with its trace, to the node's line about it: one `journalctl | grep`."""
+def test_failed_request_is_logged_with_its_trace_id(host: Deployment) -> None:
+    """An operator can then find the log line for a client's error with `journalctl | grep`."""
     host.start_all()
     since = host.machine.mark()
     host.machine.call(lambda: asyncio.run(_put_that_fails(host.addresses["n1"])))
 
-    def told() -> list[dict[str, object]]:
+    def logged() -> list[dict[str, object]]:
         entries = host.machine.journal("kvnode@n1", since=since)
         return [
             entry.fields | {"priority": entry.priority}
@@ -40,13 +40,13 @@ def test_request_that_fails_leaves_its_trace_id_in_the_journal_of_its_node(host:
             if entry.event == "request failed"
         ]
 
-    (line,) = host.machine.until(told, "the line of the request")
+    (line,) = host.machine.until(logged, "the log line of the request")
     assert (line["trace_id"], line["operation"], line["outcome"]) == (TRACE_ID, "put", "SESSION_EXPIRED")
     assert line["priority"] == WARNING
 
 
-def test_journal_of_nodes_has_json_with_the_priority_of_each_line(host: Deployment) -> None:
-    """`journalctl -p warning` shows what matters, `jq` reads the rest; nothing of the protocol between them is left in it."""
+def test_journal_priority_matches_the_level_of_each_json_line(host: Deployment) -> None:
+    """`journalctl -p` can filter the lines, and no `<N>` priority prefix is left to confuse `jq`."""
     host.start_all()
     for name in host.names:
         entries = [entry for entry in host.machine.journal(f"kvnode@{name}") if entry.is_from_process]

@@ -1,4 +1,4 @@
-"""The lab itself: it leaves nothing behind, whatever happens to who uses it, and says why it cannot run."""
+"""Tests that the systemd sandbox always cleans up after itself and explains why it cannot run."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.systemd.sandbox import requirements
 from tests.systemd.sandbox.machine import Machine, control_groups_of, remove_leftovers
 
 TIMEOUT_S = 10.0
-MAKER = """
+CREATOR = """
 import sys, time
 from pathlib import Path
 from tests.systemd.sandbox.machine import Machine
@@ -27,23 +27,22 @@ time.sleep(1000)
 """
 
 
-def test_machine_whose_maker_is_killed_ends_with_it(installed: Path, tmp_path: Path) -> None:
-    """No handler runs after kill -9: the kernel ends the machine, and the next one removes the control groups that are left."""
-    command = [sys.executable, "-c", MAKER, str(installed), str(tmp_path)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as maker:
-        assert maker.stdout is not None
-        systemd = Path(f"/proc/{int(maker.stdout.readline())}")
+def test_machine_exits_when_its_creator_is_killed(installed: Path, tmp_path: Path) -> None:
+    """No handler runs after SIGKILL. The kernel stops the machine, and the next one removes its cgroups."""
+    command = [sys.executable, "-c", CREATOR, str(installed), str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as creator:
+        assert creator.stdout is not None
+        systemd = Path(f"/proc/{int(creator.stdout.readline())}")
         assert systemd.exists()
-        maker.kill()
-        until(lambda: not systemd.exists(), what="the end of the machine")
-        # (Not waited for yet, it still has its number: tests beside this one leave its control groups alone.)
-        assert len(control_groups_of(maker.pid)) == 1
+        creator.kill()
+        until(lambda: not systemd.exists(), what="the exit of the machine")
+        # The creator is a zombie and keeps its PID, so concurrent tests do not remove its cgroups.
+        assert len(control_groups_of(creator.pid)) == 1
     remove_leftovers()
-    assert control_groups_of(maker.pid) == []
+    assert control_groups_of(creator.pid) == []
 
 
-def test_machine_that_is_halted_or_killed_leaves_nothing(installed: Path, tmp_path: Path) -> None:
-    """Neither a process, nor a mount on this host, nor a control group."""
+def test_halted_machine_leaves_no_process_mount_or_cgroup(installed: Path, tmp_path: Path) -> None:
     mounts = Path("/proc/self/mounts").read_text()
     before = control_groups_of(os.getpid())
     with Machine(installed, tmp_path) as machine:
@@ -56,9 +55,8 @@ def test_machine_that_is_halted_or_killed_leaves_nothing(installed: Path, tmp_pa
     assert control_groups_of(os.getpid()) == before
 
 
-def test_lab_where_something_is_missing_says_what(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reason why its tests are skipped: a missing program with its package, or that this is not root."""
+def test_skip_reason_names_the_missing_requirement(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(requirements.PROGRAMS, "nodebian", ("noprogram",))
-    assert requirements.why_not.__wrapped__() == "needs noprogram, of Debian's package nodebian"
+    assert requirements.why_not.__wrapped__() == "needs noprogram from the Debian package nodebian"
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     assert requirements.why_not.__wrapped__() == "needs root, for namespaces and mounts"

@@ -1,4 +1,4 @@
-"""docs/operations.md, done: every command of the page is executed, and prints what the page shows."""
+"""Runs every command in docs/operations.md and compares its output with the page."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HOSTS = ("kv1", "kv2", "kv3", "kv4")
 BLOCKS = blocks(PAGE.read_text())
 SECTIONS = list(dict.fromkeys(block.section for block in BLOCKS))
 OWN_PROGRAMS = ("kvctl", "kvnode")
-SOON_S = 60.0
+RETRY_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.1
 QUICK = """
 [Unit]
@@ -34,27 +34,29 @@ StartLimitBurst=3
 [Service]
 RestartSec=100ms
 """
-"""On all hosts. A crashed node is back sooner than with the installed unit, and a crash loop is given up sooner (starts by hand
-count, too); all that the page shows is the same."""
+"""A drop-in for all hosts that restarts a crashed node sooner and ends a crash loop sooner.
+
+Manual starts also count toward the limit. The output that the page shows is unaffected.
+"""
 
 
-class Walk:
-    """The way through the page, on hosts on which nothing is installed, 10.0.0.1 to 10.0.0.4: each block once, in order."""
+class Walkthrough:
+    """Runs each block of the page once, in order, on empty hosts at 10.0.0.1 to 10.0.0.4."""
 
     def __init__(self, places: dict[str, Host | Workstation]) -> None:
         self._places = places
-        self._left = list(BLOCKS)
+        self._remaining = list(BLOCKS)
         self._failed = ""
 
-    def go_to_the_end_of(self, section: str) -> None:
-        """Execute what is left up to there; each section needs what those before it have done."""
+    def run_through(self, section: str) -> None:
+        """Run the remaining blocks up to the end of `section`, since each section depends on earlier ones."""
         if self._failed:
             pytest.fail(f"not reached: {self._failed} failed", pytrace=False)
         last = max(
-            (number for number, block in enumerate(self._left) if block.section == section), default=-1
+            (number for number, block in enumerate(self._remaining) if block.section == section), default=-1
         )
-        steps = self._left[: last + 1]
-        self._left = self._left[last + 1 :]
+        steps = self._remaining[: last + 1]
+        self._remaining = self._remaining[last + 1 :]
         for block in steps:
             self._failed = f"{PAGE}:{block.line}"
             execute(block, self._places[block.place])
@@ -62,12 +64,11 @@ class Walk:
 
 
 @pytest.fixture(scope="session")
-def walk(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Walk]:
-    """With nothing done yet."""
+def walkthrough(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Walkthrough]:
+    """Boot the hosts and the workstation, and yield a walkthrough that has not run any block yet."""
     with ExitStack() as stack:
-        boots = stack.enter_context(
-            ThreadPoolExecutor()
-        )  # (A machine ends with the thread that has started it.)
+        # A machine exits with the thread that started it, so the pool must outlive the machines.
+        boots = stack.enter_context(ThreadPoolExecutor())
         network = stack.enter_context(Network())
         roots = [tmp_path_factory.mktemp(name) for name in HOSTS]
         found = boots.map(lambda root, name: Machine(None, root, name), roots, HOSTS)
@@ -76,63 +77,61 @@ def walk(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
             network.attach(machine, number)
             machine.add_drop_in("kvnode@.service", "quick", QUICK)
         workstation = Workstation(network, installed, tmp_path_factory.mktemp("workstation"), machines)
-        yield Walk({WORKSTATION: workstation, **{name: Host(machine) for name, machine in machines.items()}})
+        yield Walkthrough(
+            {WORKSTATION: workstation, **{name: Host(machine) for name, machine in machines.items()}}
+        )
 
 
 def execute(block: Block, place: Host | Workstation) -> None:
-    """Run a block of the page, and compare; one that only looks again and again, until it sees what it should."""
+    """Run a block and compare its output. Retry a repeatable block until it matches or times out."""
     began = time.monotonic()
-    while why := judge(block, *(done := place.run(block.commands))):
-        if not block.is_repeatable or time.monotonic() - began > SOON_S:
-            told = f"--- on {block.place}\n{block.commands}--- printed\n{done[1]}"
-            pytest.fail(f"{PAGE}:{block.line}: {why}\n{told}", pytrace=False)
+    while why := mismatch(block, *(done := place.run(block.commands))):
+        if not block.is_repeatable or time.monotonic() - began > RETRY_TIMEOUT_S:
+            details = f"--- on {block.place}\n{block.commands}--- printed\n{done[1]}"
+            pytest.fail(f"{PAGE}:{block.line}: {why}\n{details}", pytrace=False)
         time.sleep(POLL_INTERVAL_S)
     print(f"{PAGE.name}:{block.line} on {block.place}, {time.monotonic() - began:.1f} s")
 
 
-def judge(block: Block, exit_code: int, printed: str) -> str:
-    """What is not as the page says; "" if all is."""
+def mismatch(block: Block, exit_code: int, printed: str) -> str:
+    """Describe how the result differs from the page, or return "" if it matches."""
     if exit_code != block.exit_code:
         return f"exit code {exit_code}, not {block.exit_code}"
     return difference(block.expected, printed)
 
 
 @pytest.mark.parametrize("section", SECTIONS)
-def test_operations_page_followed_to_the_letter_does_what_it_says(walk: Walk, section: str) -> None:
-    """Each block of commands: its exit code, and every line of output that is shown."""
-    walk.go_to_the_end_of(section)
+def test_commands_behave_as_documented(walkthrough: Walkthrough, section: str) -> None:
+    walkthrough.run_through(section)
 
 
-# ---- the page itself ---------------------------------------------------------------------------------------------------
+# ---- static checks of the page ----
 
 
-def test_blocks_of_the_page_are_all_to_be_executed_at_places_that_a_reader_is_told() -> None:
-    """Every fence with commands is one of the blocks; those for hosts stand below a sentence that names the host."""
+def test_every_shell_block_is_executed_and_its_host_is_named_above_it() -> None:
     text = PAGE.read_text()
     assert len(BLOCKS) == len(re.findall(r"^\s*```+ *(?:sh|bash|console|shell)\b", text, re.MULTILINE)) > 30
     assert {block.place for block in BLOCKS} == {WORKSTATION, *HOSTS}
     for block in BLOCKS:
         above = "\n".join(text.splitlines()[: block.line - 1]).rsplit("```\n", 1)[-1]
         assert block.place == WORKSTATION or block.place in above, (
-            f"{PAGE}:{block.line}: say above it: on {block.place}"
+            f"{PAGE}:{block.line}: the text above the block must name the host {block.place}"
         )
 
 
-def test_commands_of_ours_in_the_page_s_text_are_executed_somewhere_in_it() -> None:
-    """Whoever types what stands in a sentence gets what a test has seen: `kvctl` and `kvnode` with that subcommand."""
+def test_inline_commands_also_appear_in_an_executed_block() -> None:
+    """This ensures that a `kvctl` or `kvnode` command in the running text has been tested."""
     executed = " ".join(" ".join(block.commands.split()) for block in BLOCKS)
     for line, command in inline_commands(PAGE.read_text(), OWN_PROGRAMS):
-        assert command in executed, f"{PAGE}:{line}: {command} is in the text, and in no block"
+        assert command in executed, f"{PAGE}:{line}: {command} appears in the text but in no block"
 
 
-def test_settings_that_the_page_calls_reloadable_are_those_that_are() -> None:
-    """Its table has one row for each, in the order of the code."""
+def test_table_of_reloadable_settings_matches_the_code() -> None:
     table = PAGE.read_text().partition("### Reload\n")[2].partition("\n\nFor instance")[0]
     assert re.findall(r"^\| `([a-z_.]+)`", table, re.MULTILINE) == list(RELOADABLE)
 
 
 def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> None:
-    """An alert's link leads to what to do about it."""
     text = PAGE.read_text()
     rules = [
         rule
@@ -149,8 +148,7 @@ def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> Non
     } == {}
 
 
-def test_links_of_the_page_lead_somewhere() -> None:
-    """Files that are there, and anchors of this page and others."""
+def test_links_and_anchors_resolve() -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", PAGE.read_text()):
         path, _, anchor = target.partition("#")
         file = (PAGE.parent / path) if path else PAGE
@@ -158,7 +156,7 @@ def test_links_of_the_page_lead_somewhere() -> None:
         assert not anchor or anchor in anchors(file.read_text()), target
 
 
-# ---- how it is read ----------------------------------------------------------------------------------------------------
+# ---- parsing the page ----
 
 
 @pytest.mark.parametrize(
@@ -173,14 +171,14 @@ def test_links_of_the_page_lead_somewhere() -> None:
         "```sh kv1\nls\n```\n\n```text\nfile\n```\n",
     ],
 )
-def test_block_of_a_page_without_place_language_or_end_or_output_of_nothing_is_refused(page: str) -> None:
-    """Nothing is passed over in silence."""
+def test_malformed_block_is_rejected(page: str) -> None:
+    """A block without a host, language or closing fence, or output without a command, is never skipped."""
     with pytest.raises(PageError):
         blocks(page)
 
 
-def test_output_that_is_compared_may_differ_only_where_the_page_has_dots() -> None:
-    """Within a line, or whole lines; blanks do not count."""
+def test_output_may_differ_only_where_the_page_has_an_ellipsis() -> None:
+    """An ellipsis matches part of a line or whole lines. The amount of whitespace is ignored."""
     printed = "NODE  UP\nn1    3.1 s\nn2    4.1 s\nhealthy\n"
     assert difference(["NODE UP", "n1 … s", "n2 … s", "healthy"], printed) == ""
     assert difference(["…", "healthy"], printed) == ""

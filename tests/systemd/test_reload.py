@@ -1,4 +1,4 @@
-"""`systemctl reload`: what can change while a node runs does, what cannot is said, and a mistake changes nothing."""
+"""Tests for reloading a node's configuration with `systemctl reload`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ UNIT = "kvnode@n1"
 
 @pytest.fixture
 def node(host: Deployment) -> Iterator[Deployment]:
-    """n1 runs, and has its own configuration back afterwards."""
+    """Start all nodes, and restore the configuration of n1 after the test."""
     host.start_all()
     yield host
     since = host.machine.mark()
@@ -24,19 +24,19 @@ def node(host: Deployment) -> Iterator[Deployment]:
 
 
 def _reloaded(host: Deployment, since: str) -> dict[str, object]:
-    """What the node says of the reload."""
+    """Wait for the node's "reloaded" log line and return its fields."""
 
-    def told() -> dict[str, object] | None:
+    def logged() -> dict[str, object] | None:
         entries = host.machine.journal(UNIT, since=since)
         return next((entry.fields for entry in entries if entry.event == "reloaded"), None)
 
-    found = host.machine.until(told, "the end of the reload")
+    found = host.machine.until(logged, "the end of the reload")
     assert found is not None
     return found
 
 
-def test_reload_of_a_node_applies_what_can_be_applied_and_names_the_rest(node: Deployment) -> None:
-    """The level of its log changes at once; what takes a restart is in the status line until there is one."""
+def test_reload_applies_reloadable_settings_and_reports_the_others(node: Deployment) -> None:
+    """The log level changes at once. The status line lists the settings that need a restart."""
     pid = node.pid("n1")
     since = node.machine.mark()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_ms_min": "900"})
@@ -44,13 +44,13 @@ def test_reload_of_a_node_applies_what_can_be_applied_and_names_the_rest(node: D
     assert _reloaded(node, since)["applied"] == ["log.level = 'debug' (was 'info')"]
     waiting = "; a restart is needed for election.timeout_ms_min"
     node.machine.until(
-        lambda: node.property("n1", "StatusText").endswith(waiting), "what takes a restart, in the status"
+        lambda: node.property("n1", "StatusText").endswith(waiting), "the restart notice in the status line"
     )
     assert (node.pid("n1"), node.property("n1", "ActiveState")) == (pid, "active")
 
 
-def test_reload_with_a_mistake_in_the_file_fails_and_changes_nothing(node: Deployment) -> None:
-    """`systemctl reload` fails, with the reason in the journal; the node has not even been asked."""
+def test_reload_of_an_invalid_file_fails_and_changes_nothing(node: Deployment) -> None:
+    """The config check fails first and logs the reason, so the node is never signaled."""
     pid = node.pid("n1")
     since = node.machine.mark()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_min": "900"})

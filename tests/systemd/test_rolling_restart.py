@@ -1,4 +1,4 @@
-"""`systemctl restart` of one node after the other, with nothing in between, while clients work."""
+"""Tests a rolling restart with `systemctl restart`, under load and without pauses between the nodes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,8 @@ SHARDS = 8
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2}
 
 
-def test_rolling_restart_of_all_units_under_load_fails_nothing(host: Deployment) -> None:
-    """Through the SDK: all operations succeed, and what was acknowledged is there;
-    systemd calls every stop a success, and has restarted nothing by itself."""
+def test_rolling_restart_under_load_fails_no_request(host: Deployment) -> None:
+    """Every acknowledged write survives, every node exits cleanly, and systemd restarts none by itself."""
     host.start_all()
     before = {name: (host.pid(name), host.restarts(name)) for name in host.names}
 

@@ -1,4 +1,4 @@
-"""What a node cannot do, tried from the very place where it runs: the same unit, with a probe as its program."""
+"""Tests the hardening of the systemd unit by running probe.py in it instead of kvnode."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ADDRESSES = (
     "2001:db8::3",
     "169.254.169.254",
 )
-"""All of them are this machine's own, so that only the unit decides which ones answer."""
+"""These addresses are all assigned to the machine, so only the unit's filter makes one unreachable."""
 
 NEEDED = {
     "write its state": "ok",
@@ -73,7 +73,10 @@ REFUSED_TO_ITS_USER = {
 
 @pytest.fixture
 def neighbour(host: Deployment) -> tuple[str, str]:
-    """Another node that runs: its state directory and its process. Beside it are a device and a file for everybody."""
+    """Start another node, and return its state directory and PID.
+
+    The fixture also creates a world-accessible device and file, and assigns `ADDRESSES` to the machine.
+    """
     machine = host.machine
     machine.write("/tmp/others", "x")
     machine.run("mknod", "--mode=666", "/dev/device", "c", "1", "5", check=False)
@@ -83,20 +86,16 @@ def neighbour(host: Deployment) -> tuple[str, str]:
     return "/var/lib/kvnode/n1", str(host.pid("n1"))
 
 
-def test_node_in_its_sandbox_can_do_what_it_needs_and_no_more(
-    host: Deployment, neighbour: tuple[str, str]
-) -> None:
-    """Its own state and private networks; no other node's state or process, no program but its own, no way out."""
+def test_unit_allows_only_what_a_node_needs(host: Deployment, neighbour: tuple[str, str]) -> None:
+    """A node can reach its own state and private networks, but no other node, program or public address."""
     host.machine.write("/etc/kvnode/probe.py", PROBE.read_text())
     program = ("/opt/kvnode/bin/python", "/etc/kvnode/probe.py", "/var/lib/kvnode/probe")
     answers = host.in_place_of("probe", *program, *neighbour)
     assert answers == NEEDED | REFUSED_BY_THE_UNIT | REFUSED_BY_THE_OTHER_UNIT | REFUSED_TO_ITS_USER
 
 
-def test_nodes_user_outside_of_the_sandbox_could_do_what_the_unit_refuses(
-    host: Deployment, neighbour: tuple[str, str]
-) -> None:
-    """The same probe as the same user without the unit gets through where the unit refuses: so it is the unit that does."""
+def test_same_user_outside_the_unit_is_not_restricted(host: Deployment, neighbour: tuple[str, str]) -> None:
+    """This control shows that the unit's settings, and not the user's permissions, cause the denials."""
     machine = host.machine
     machine.write("/etc/kvnode/probe.py", PROBE.read_text())
     machine.run("install", "-d", "-o", "kvnode", "-g", "kvnode", "/var/lib/kvnode/outside")
@@ -110,10 +109,10 @@ def test_nodes_user_outside_of_the_sandbox_could_do_what_the_unit_refuses(
     assert {name: answers[name] for name in NEEDED} == NEEDED
 
 
-def test_process_of_a_node_has_no_privilege_and_leaves_no_core(
+def test_node_process_has_no_privileges_and_dumps_no_core(
     host: Deployment, neighbour: tuple[str, str]
 ) -> None:
-    """No capability, none to be gained, system calls filtered; files are for the node's user alone."""
+    """It also cannot gain privileges, has a system call filter, and creates files that only it can read."""
     pid = neighbour[1]
     status = dict(
         line.split(":\t", 1)

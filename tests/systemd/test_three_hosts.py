@@ -1,4 +1,4 @@
-"""Three machines on a private network, set up with what is installed and nothing else."""
+"""Tests a cluster of three machines on a private network, set up from the installed files alone."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.systemd.sandbox.network import OWN_ADDRESS
 
 URI = "kv://10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401?timeout=30"
 OUTSIDE = "192.0.2.254"
-"""An address that is not private, which reaches the hosts all the same."""
+"""A public address that has a route to the hosts."""
 
 
 async def _put_and_get(admin: kvclient.Credentials) -> str:
@@ -24,16 +24,14 @@ async def _put_and_get(admin: kvclient.Credentials) -> str:
     return found.text
 
 
-def test_examples_on_three_hosts_make_a_cluster_that_the_network_reaches(
-    cluster: Hosts, hosts: Hosts
-) -> None:
-    """Installed, copied, enabled: the three find each other, and serve a client elsewhere on the private network."""
+def test_example_configurations_form_a_reachable_cluster(cluster: Hosts, hosts: Hosts) -> None:
+    """The client runs on another host of the private network."""
     admin = kvclient.Credentials.read(hosts.machines["n1"].path(f"{CERTIFICATES}/admin"))
     assert hosts.network.call(lambda: asyncio.run(_put_and_get(admin))) == "hello"
 
 
-def test_callers_from_beyond_private_networks_get_no_answer_of_a_node(cluster: Hosts, hosts: Hosts) -> None:
-    """The same way, the same port; only the caller's address differs. That is the unit's doing: without it they are served."""
+def test_unit_drops_connections_from_public_addresses(cluster: Hosts, hosts: Hosts) -> None:
+    """Only the source address differs, and the connection succeeds once the unit allows that address."""
     hosts.network.add_address(f"{OUTSIDE}/24")
     machine = hosts.machines["n1"]
     machine.run("ip", "route", "add", f"{OUTSIDE}/32", "dev", "eth0")

@@ -1,4 +1,4 @@
-"""The installed files by themselves: nothing in them is misspelt, and what they promise on paper."""
+"""Static checks of the installed unit files and example configurations."""
 
 from __future__ import annotations
 
@@ -15,16 +15,15 @@ EXAMPLES = ROOT / "systemd" / "examples"
 UNITS = ("kvnode@n1.service", "kvnode.target")
 
 
-def test_units_verified_by_systemd_leave_nothing_to_say(host: Deployment) -> None:
-    """Every setting is known and every program is there. (For an unknown setting the exit code alone would be 0.)"""
+def test_units_pass_systemd_analyze_verify_without_output(host: Deployment) -> None:
+    """The output must be checked, because an unknown setting does not change the exit code."""
     done = host.machine.run(
         "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
-def test_units_with_a_misspelt_setting_do_not_pass_verification(host: Deployment) -> None:
-    """The check above sees what it is for."""
+def test_verification_reports_a_misspelled_setting(host: Deployment) -> None:
     host.machine.add_drop_in("kvnode@n1.service", "misspelt", "[Service]\nProtectSystems=strict\n")
     done = host.machine.run(
         "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False
@@ -33,13 +32,13 @@ def test_units_with_a_misspelt_setting_do_not_pass_verification(host: Deployment
     assert "ProtectSystems" in done.stderr
 
 
-def test_unit_judged_by_systemd_analyze_security_is_exposed_by_at_most_1_1(host: Deployment) -> None:
-    """Hardly any service gets below 1; whoever loosens the unit finds out here what that costs."""
+def test_security_exposure_score_is_at_most_1_1(host: Deployment) -> None:
+    """Few services score below 1. The threshold catches changes that weaken the unit's hardening."""
     host.machine.run("systemd-analyze", "security", "--threshold=11", UNITS[0])
 
 
-def test_users_and_directories_after_boot_are_there_for_nodes_only(host: Deployment) -> None:
-    """The user has no login; it reads configurations and writes none; secrets are root's alone."""
+def test_boot_creates_the_service_user_and_directories(host: Deployment) -> None:
+    """The user cannot log in and can only read the configuration. Only root can access the secrets."""
     machine = host.machine
     user = machine.run("getent", "passwd", "kvnode").stdout.strip().split(":")
     assert 0 < int(user[2]) < 1000
@@ -56,8 +55,8 @@ def test_users_and_directories_after_boot_are_there_for_nodes_only(host: Deploym
     }
 
 
-def test_examples_of_three_hosts_are_configurations_of_one_cluster() -> None:
-    """They are valid, agree in all but what is the node's own, and put data where the unit lets the node write."""
+def test_three_host_examples_describe_one_cluster() -> None:
+    """Each also puts its data directory where the unit allows the node to write."""
     configs = [Config.load(EXAMPLES / f"{name}.toml", {}, {}) for name in ("n1", "n2", "n3")]
     assert configs[0].cluster == configs[1].cluster == configs[2].cluster
     for config in configs:
@@ -65,8 +64,8 @@ def test_examples_of_three_hosts_are_configurations_of_one_cluster() -> None:
         assert str(config.node.data_dir) == f"/var/lib/kvnode/{config.node.name}"
 
 
-def test_examples_of_two_nodes_on_a_host_share_its_zone_and_nothing_else() -> None:
-    """One cluster, so that the copies of a shard are kept on different hosts; ports and data are each node's own."""
+def test_two_node_examples_share_a_zone_but_no_port_or_directory() -> None:
+    """The shared zone keeps the replicas of a shard on different hosts."""
     configs = [Config.load(EXAMPLES / f"{name}.toml", {}, {}) for name in ("kv1a", "kv1b")]
     assert configs[0].cluster == configs[1].cluster
     assert {config.node.zone for config in configs} == {"kv1"}
@@ -79,26 +78,30 @@ def test_examples_of_two_nodes_on_a_host_share_its_zone_and_nothing_else() -> No
 
 
 def _settings() -> dict[str, float]:
-    """The numbers in the unit: durations in seconds."""
+    """Return the unit's numeric settings, with durations in seconds."""
     found = re.findall(
         r"^(\w+)=(\d+)(s|min|)$", (ROOT / "systemd" / "kvnode@.service").read_text(), re.MULTILINE
     )
     return {name: float(number) * {"min": 60, "s": 1, "": 1}[unit] for name, number, unit in found}
 
 
-def test_restart_policy_on_paper_ends_every_loop_in_the_failed_state() -> None:
-    """A node that hangs at its start, or whenever it has started, meets the limit of starts, with time to spare; one that
-    fails at once does so within a minute, if a start takes 5 s."""
+def test_restart_limits_end_every_crash_loop_in_the_failed_state() -> None:
+    """A node that hangs during or after startup reaches the start limit within the limit's interval.
+
+    A node that fails at once reaches the limit within a minute, assuming that a start takes 5 s.
+    """
     unit = _settings()
     start_s = 5.0
     starts = unit["StartLimitBurst"]
-    again_s = unit["RestartSec"]
+    restart_delay_s = unit["RestartSec"]
     abort_s = unit["TimeoutAbortSec"]
-    assert starts * (start_s + again_s) < 60
-    assert starts * (unit["TimeoutStartSec"] + abort_s + again_s) < unit["StartLimitIntervalSec"]
-    assert starts * (start_s + unit["WatchdogSec"] + abort_s + again_s) < unit["StartLimitIntervalSec"]
+    assert starts * (start_s + restart_delay_s) < 60
+    assert starts * (unit["TimeoutStartSec"] + abort_s + restart_delay_s) < unit["StartLimitIntervalSec"]
+    assert (
+        starts * (start_s + unit["WatchdogSec"] + abort_s + restart_delay_s) < unit["StartLimitIntervalSec"]
+    )
 
 
-def test_stop_on_paper_has_more_time_than_the_node_takes_for_it() -> None:
-    """A node that cannot stop gives up by itself, and says so: systemd need not end it."""
+def test_stop_timeout_exceeds_the_nodes_own_shutdown_deadline() -> None:
+    """A node that cannot shut down then exits and logs the reason before systemd kills it."""
     assert _settings()["TimeoutStopSec"] > STOP_MAX + 3

@@ -1,14 +1,13 @@
-"""The places of docs/operations.md: the hosts, which are machines of the lab, and the workstation that tends them.
+"""The hosts and the operator's workstation on which the commands of docs/operations.md run.
 
-The workstation is a directory and a shell in the hosts' network. Its programs are this machine's; in front of them lie
-stand-ins for what there is no room for here:
+The hosts are sandbox machines. The workstation is a directory and a shell in their network. It uses the
+programs of the real machine, except for these stubs:
 
-- `ssh HOST COMMAND...` runs the command in that machine, as its root, with this standard input; there is no sshd.
-- `make install DESTDIR=stage` takes what that very command made before, for all tests (tests/packaging/stage.py). The second
-  time it is the same release in an environment of another name: an upgrade as far as files go.
-- `make setup` makes `.venv` with the stage's kvctl.
-
-Owns these. Knows nothing of the page.
+- `ssh HOST COMMAND...` runs the command as root in that machine and passes standard input on. There is no
+  sshd.
+- `make install DESTDIR=stage` copies the installation that tests/packaging/stage.py built for all tests. A
+  second call renames the environment of the same release, which looks like an upgrade on disk.
+- `make setup` creates `.venv` with the staged kvctl.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from tests.systemd.sandbox.network import Network
 TIMEOUT_S = 90.0
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _LOGIN = f"env -i HOME=/root USER=root LC_ALL=C.UTF-8 SYSTEMD_PAGER= SYSTEMD_COLORS=0 PATH={_PATH}"
-"""Who logs in as root gets this, without a terminal."""
+"""The environment of a root login without a terminal."""
 
 _SSH = f"""#!/bin/bash
 # ssh HOST COMMAND...
@@ -47,7 +46,8 @@ case "$*" in
 		mv "stage/opt/$new" "stage/opt/$new-b"
 		ln -sfn "$new-b" stage/opt/kvnode
 	fi
-	echo "install: kvnode $(basename "$(readlink stage/opt/kvnode)" | cut -d- -f2) is in $PWD/stage/opt/kvnode"
+	version=$(basename "$(readlink stage/opt/kvnode)" | cut -d- -f2)
+	echo "install: kvnode $version is in $PWD/stage/opt/kvnode"
 	;;
 setup)
 	/usr/bin/python3 -m venv --without-pip .venv
@@ -56,7 +56,7 @@ setup)
 	chmod +x .venv/bin/kvctl
 	;;
 *)
-	echo "this workstation cannot: make $*" >&2
+	echo "the make stub does not support: make $*" >&2
 	exit 2
 	;;
 esac
@@ -65,48 +65,48 @@ _SESSION = """
 trap 'code=$?; { declare -px; printf "cd %q\\n" "$PWD"; } > @state@; exit $code' EXIT
 [ ! -e @state@ ] || . @state@
 """
-"""What was exported, and where one was, is there again for the next block."""
+"""Shell code that carries exported variables and the working directory over to the next block."""
 
 
 class Host:
-    """A machine of the lab, to be logged in to."""
+    """Runs shell commands as root on a sandbox machine."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
 
     def run(self, commands: str) -> tuple[int, str]:
-        """Run commands in a shell of its own; answers the exit code of the first that fails, or 0, and all that was printed."""
+        """Run commands in a new shell that stops at the first failure. Return the exit code and output."""
         login = ("nsenter", "--target", str(self.machine.pid), "--all", "--wdns=/root", *shlex.split(_LOGIN))
         return _run(*login, "bash", "-ec", commands)
 
 
 class Workstation:
-    """In the network, below a directory of its own."""
+    """Runs shell commands in the hosts' network, in a directory of its own."""
 
     def __init__(self, network: Network, stage: Path, directory: Path, hosts: Mapping[str, Machine]) -> None:
         self._network = network
-        places = {"hosts": directory / "hosts", "stage": stage, "state": directory / "state"}
+        paths = {"hosts": directory / "hosts", "stage": stage, "state": directory / "state"}
         self._home = directory / "kvnode"
         programs = directory / "programs"
-        for made in (self._home, programs, places["hosts"]):
-            made.mkdir()
+        for path in (self._home, programs, paths["hosts"]):
+            path.mkdir()
         for name, machine in hosts.items():
-            (places["hosts"] / name).write_text(f"{machine.pid}\n")
+            (paths["hosts"] / name).write_text(f"{machine.pid}\n")
         for name, text in {"ssh": _SSH, "make": _MAKE}.items():
-            (programs / name).write_text(_filled(text, places))
+            (programs / name).write_text(_substitute(text, paths))
             (programs / name).chmod(0o755)
         self._path = f"{programs}:{ENVIRONMENT['PATH']}"
-        self._session = _filled(_SESSION, places)
+        self._session = _substitute(_SESSION, paths)
 
     def run(self, commands: str) -> tuple[int, str]:
-        """Run commands in the directory, as `Host.run`; what they export is there for later ones."""
+        """Run commands like `Host.run`, but keep exported variables and the directory for later calls."""
         login = ("env", "-i", f"HOME={self._home}", "LC_ALL=C.UTF-8", f"PATH={self._path}")
         enter = ("nsenter", "--target", str(self._network.pid), "--net", f"--wd={self._home}")
         return _run(*enter, *login, "bash", "-ec", self._session + commands)
 
 
-def _filled(text: str, places: Mapping[str, Path]) -> str:
-    for name, path in places.items():
+def _substitute(text: str, paths: Mapping[str, Path]) -> str:
+    for name, path in paths.items():
         text = text.replace(f"@{name}@", shlex.quote(str(path)))
     return text
 

@@ -1,4 +1,4 @@
-"""Keeps unit tests small: a test that opens a socket, starts a process or imports whole nodes fails. See tests/README.md."""
+"""Fails any unit test that opens a socket, starts a process or imports whole nodes. See tests/README.md."""
 
 from __future__ import annotations
 
@@ -31,11 +31,15 @@ ALLOWED_FAKES = frozenset(("tests.sim.disk", "tests.sim.loop"))
 
 
 def refuse(call: str) -> Callable[..., NoReturn]:
-    """Return a replacement for `call` that fails the test. The failure is a BaseException, which error handling lets pass."""
+    """Return a replacement for `call` that fails the test.
+
+    The failure is a BaseException, so error handling in the code under test does not swallow it.
+    """
 
     def refused(*arguments: object, **options: object) -> NoReturn:
         pytest.fail(
-            f"a unit test called {call}; move it to tests/component, or to tests/integration if it needs a running kvnode"
+            f"a unit test called {call}; move it to tests/component, "
+            "or to tests/integration if it needs a running kvnode"
         )
 
     return refused
@@ -43,7 +47,7 @@ def refuse(call: str) -> Callable[..., NoReturn]:
 
 @functools.cache
 def imported_test_modules(file: Path) -> frozenset[str]:
-    """Return the modules below tests/ that `file` imports at its top level, directly or through other such modules."""
+    """Return the modules below tests/ that `file` imports at its top level, directly or transitively."""
     found: set[str] = set()
     for node in ast.parse(file.read_text(encoding="utf-8")).body:
         if isinstance(node, ast.Import):
@@ -57,11 +61,12 @@ def imported_test_modules(file: Path) -> frozenset[str]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _no_sockets_processes_or_whole_nodes(request: pytest.FixtureRequest) -> Iterator[None]:
-    """The scope is the module, so that the guard also covers fixtures of that scope."""
+    """Install the guard with module scope, so that it also covers module-scoped fixtures."""
     for module in sorted(imported_test_modules(request.path) - ALLOWED_FAKES):
         if module.startswith(WHOLE_NODES):
             pytest.fail(
-                f"a unit test imports {module}, which is for tests of whole nodes; move it to tests/sim/directed"
+                f"a unit test imports {module}, which is for tests of whole nodes; "
+                "move it to tests/sim/directed"
             )
     with pytest.MonkeyPatch.context() as patch:
         for owner, names in FORBIDDEN_CALLS:

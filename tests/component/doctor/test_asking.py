@@ -1,4 +1,4 @@
-"""Asking an address who is there: each way not to get an answer has its own words."""
+"""Tests for the doctor's probe of an address, which reports a distinct reason for each kind of failure."""
 
 from __future__ import annotations
 
@@ -28,27 +28,26 @@ def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def listening() -> Iterator[socket.socket]:
-    """Something that accepts connections and never says a word."""
+    """Yield a socket that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
         yield sock
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 @pytest.mark.parametrize("served", ["kvwire", "grpcio"])
-async def test_node_that_answers_tells_who_it_is_and_what_time_it_has(transport: str, served: str) -> None:
-    """Over every pair of transports; the clock's distance is right but for half the round trip."""
+async def test_probe_returns_identity_and_clock_offset(transport: str, served: str) -> None:
+    """The offset is accurate to half the round trip, for every pair of transports."""
     async with serving(FakeNode(ahead=3.0), served) as address:
         answer = await ask(address, transport)
     assert isinstance(answer, ProbeResult), answer
-    told = (answer.cluster_id, answer.name, answer.version, answer.members, answer.shards, answer.uptime)
-    assert told == ("orders", "n2", __version__, MEMBERS, 8, 90.0)
+    reported = (answer.cluster_id, answer.name, answer.version, answer.members, answer.shards, answer.uptime)
+    assert reported == ("orders", "n2", __version__, MEMBERS, 8, 90.0)
     assert answer.round_trip > 0
     assert abs(answer.clock_ahead - 3.0) <= answer.round_trip / 2 + 0.001
 
 
-async def test_members_are_those_that_the_cluster_counts_on() -> None:
-    """By the names of their configurations: the latest data directory of each, also one that is invited; neither who leaves
-    nor who only waits to be taken in."""
+async def test_members_include_invited_nodes_but_not_leaving_or_waiting_ones() -> None:
+    """A replaced member is reported under the name in its configuration, without the suffix."""
     node = FakeNode(name="n2~2")
     node.nodes = [
         node_shards("n1", "10.0.0.1:7401"),
@@ -66,27 +65,25 @@ async def test_members_are_those_that_the_cluster_counts_on() -> None:
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
-async def test_node_that_belongs_to_no_cluster_yet_says_what_it_waits_for(transport: str) -> None:
-    """It is a kvnode, and not something else."""
+async def test_bootstrapping_node_reports_what_it_is_waiting_for(transport: str) -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{bound.getsockname()[1]}"
 
     async def introduce(request: object) -> None:
-        raise AssertionError("nobody introduces himself")
+        raise AssertionError("the probe must not send a join request")
 
     port = Listener(transport, address, Authenticator(Security(), Audit(asyncio.get_running_loop())))
-    room = BootstrapServer(port, introduce, lambda: "n2 is no member yet")
+    bootstrap_server = BootstrapServer(port, introduce, lambda: "n2 is no member yet")
     await port.start()
     try:
         answer = await ask(address, transport)
     finally:
-        await room.stop()
+        await bootstrap_server.stop()
     assert answer == ProbeFailure("this node serves nothing yet: n2 is no member yet", is_new=True)
 
 
-async def test_clock_that_jumps_between_question_and_answer_counts_for_half() -> None:
-    """The peer's time is compared with the middle of the call."""
+async def test_clock_offset_is_measured_from_the_midpoint_of_the_call() -> None:
     times = iter([100.0, 100.4])
 
     class Frozen(FakeNode):
@@ -100,18 +97,17 @@ async def test_clock_that_jumps_between_question_and_answer_counts_for_half() ->
     assert answer.clock_ahead == pytest.approx(0.9995)
 
 
-async def test_port_without_a_listener_is_refused() -> None:
-    """The host is there: that is not the network's fault."""
+async def test_closed_port_is_reported_as_refused() -> None:
+    """A refusal shows that the host is reachable, so the network is not at fault."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         answer = await ask(f"127.0.0.1:{bound.getsockname()[1]}", "kvwire")
     assert answer == ProbeFailure("connection refused: nothing listens there", is_refused=True)
 
 
-async def test_listener_that_says_nothing_is_given_up_in_time(
+async def test_probe_of_an_unresponsive_listener_times_out(
     listening: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is somebody, and no kvnode; the doctor does not hang."""
     monkeypatch.setattr(probe, "PROBE_TIMEOUT", 0.2)
     answer = await ask(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
     assert isinstance(answer, ProbeFailure)
@@ -119,8 +115,7 @@ async def test_listener_that_says_nothing_is_given_up_in_time(
     assert answer.is_other
 
 
-async def test_server_of_something_else_is_said_to_be_that() -> None:
-    """A gRPC server that does not know the service: the code is part of the reason."""
+async def test_other_grpc_server_is_reported_with_its_status_code() -> None:
     async with serving(None) as address:
         answer = await ask(address, "kvwire")
     assert isinstance(answer, ProbeFailure)
@@ -128,8 +123,7 @@ async def test_server_of_something_else_is_said_to_be_that() -> None:
     assert answer.is_other
 
 
-async def test_peer_that_speaks_no_grpc_is_said_to_be_something_else() -> None:
-    """As a web server, which answers HTTP/2 with an error of HTTP/1."""
+async def test_http1_server_is_reported_as_another_service() -> None:
 
     async def answer_in_http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(64)
@@ -144,8 +138,7 @@ async def test_peer_that_speaks_no_grpc_is_said_to_be_something_else() -> None:
     assert "got no kvnode response (UNAVAILABLE" in answer.reason
 
 
-async def test_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reason is the name, not the connection."""
+async def test_dns_failure_is_reported_with_the_host_name(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def fail(*_: object, **__: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -155,8 +148,8 @@ async def test_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPat
     assert answer == ProbeFailure("the name db7.example does not resolve: Name or service not known")
 
 
-async def test_stranger_that_says_much_is_cut_short() -> None:
-    """What somebody else says of itself is bounded."""
+async def test_long_names_in_a_response_are_truncated() -> None:
+    """The response is untrusted input."""
     async with serving(FakeNode(name="n" * 5000, cluster_id="c" * 5000)) as address:
         answer = await ask(address, "kvwire")
     assert isinstance(answer, ProbeResult)

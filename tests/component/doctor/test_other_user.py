@@ -1,4 +1,4 @@
-"""The doctor, run by root, checks access as the service's user. It forks a process for that."""
+"""Tests that the doctor, when run by root, checks file access as the service user in a forked process."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.support.doctor_subjects import make_subject
 NOBODY = 65534
 
 
-root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can look as another user")
+root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can switch to another user")
 
 
 @pytest.fixture
 def open_path() -> Iterator[Path]:
-    """A directory that every user may enter."""
+    """Yield a directory that every user may enter."""
     path = Path(tempfile.mkdtemp(prefix="kvnode-test-"))
     path.chmod(0o755)
     yield path
@@ -33,8 +33,7 @@ def open_path() -> Iterator[Path]:
 
 
 @root_only
-def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
-    """Root may do everything; what counts is what the service's user may."""
+def test_data_dir_access_is_checked_as_the_service_user(open_path: Path) -> None:
     missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
     (found,) = check_directory(missing)
     assert found.severity == Severity.WARNING
@@ -55,28 +54,28 @@ def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
 
 @root_only
 def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path) -> None:
-    """Root can read it; the user who will run the node cannot."""
+    """Root can read the file, but the user that will run the node cannot."""
     path = open_path / "n1.toml"
     path.write_text("")
     path.chmod(0o600)
-    subject = replace(make_subject(open_path), config_path=str(path), uid=65534)
-    (found,) = check_readable(subject)
+    target = replace(make_subject(open_path), config_path=str(path), uid=65534)
+    (found,) = check_readable(target)
     assert found.severity == Severity.PROBLEM
     assert f"{path} cannot be read by nobody" in found.found
     path.chmod(0o644)
-    assert check_readable(subject) == []
+    assert check_readable(target) == []
     assert check_readable(make_subject(open_path)) == []
 
 
 @root_only
-def test_user_that_root_becomes_is_another_in_all_respects() -> None:
-    """Its groups, too; and root stays root."""
+def test_as_user_switches_all_ids_and_drops_supplementary_groups() -> None:
+    """The calling process remains root."""
     before = os.getgroups()
     os.setgroups([4242])
     try:
-        said = as_user(65534, lambda: f"{os.getresuid()} {os.getresgid()} {4242 in os.getgroups()}")
+        ids = as_user(65534, lambda: f"{os.getresuid()} {os.getresgid()} {4242 in os.getgroups()}")
     finally:
         os.setgroups(before)
-    assert said == f"{(65534,) * 3} {(65534,) * 3} False"
+    assert ids == f"{(65534,) * 3} {(65534,) * 3} False"
     assert as_user(0, lambda: str(os.geteuid())) == "0"
     assert as_user(65534, lambda: str(as_user(1, lambda: "never"))) == "None"

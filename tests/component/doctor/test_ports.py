@@ -1,4 +1,4 @@
-"""Ports: free, this node's, somebody else's, or nobody's to have."""
+"""Tests for the doctor's check of the node's client port and metrics port."""
 
 from __future__ import annotations
 
@@ -31,65 +31,65 @@ from kvwire.core import addresses
 from tests.support.doctor_subjects import make_subject
 
 OWN = ProbeResult("orders", "n1", __version__, {}, 8, 7200.0, 0.001, 0.0)
-SILENT = ProbeFailure("refuses connections", is_refused=True)
+REFUSED = ProbeFailure("refuses connections", is_refused=True)
 
 
 @pytest.fixture
 def taken() -> Iterator[str]:
-    """An address that somebody listens on."""
+    """Yield an address on which this process listens."""
     with socket.create_server(("127.0.0.1", 0)) as sock:
         yield f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-def subject_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target:
-    """A node of its own cluster that listens there."""
-    subject = make_subject(path, pid, **settings)
+def target_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target:
+    """Return a doctor target whose node listens on `listen`."""
+    target = make_subject(path, pid, **settings)
     return replace(
-        subject,
-        config=subject.config.model_copy(
-            update={"node": subject.config.node.model_copy(update={"listen": listen})}
+        target,
+        config=target.config.model_copy(
+            update={"node": target.config.node.model_copy(update={"listen": listen})}
         ),
     )
 
 
 def free_address() -> str:
-    """One that nobody listens on."""
+    """Return an address on which no process listens."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-def test_port_that_is_free_is_fine_and_stays_free(tmp_path: Path) -> None:
-    """The check listens nowhere, not for a moment: a node that starts meanwhile finds the port free."""
+def test_free_port_passes_and_stays_free(tmp_path: Path) -> None:
+    """The check never listens, so a node that starts at the same time still gets the port."""
     address = free_address()
-    sockets = addresses.listen(addresses.parse(address), reuse_port=False)  # a node between bind and listen
-    found = check_port(subject_at(address, tmp_path), SILENT)
+    sockets = addresses.listen(addresses.parse(address), reuse_port=False)  # Bound, not listening yet.
+    found = check_port(target_at(address, tmp_path), REFUSED)
     assert (found.severity, found.found) == (Severity.OK, f"{address} is free")
     for sock in sockets:
         sock.listen()
         sock.close()
 
 
-def test_port_that_is_free_although_the_node_runs_is_warned_about(tmp_path: Path) -> None:
-    """It starts just now, or listens where its old configuration said."""
-    found = check_port(subject_at(free_address(), tmp_path, pid=17), SILENT)
+def test_free_port_of_a_running_node_gets_a_warning(tmp_path: Path) -> None:
+    """The node is still starting, or it listens on the address from an older configuration."""
+    found = check_port(target_at(free_address(), tmp_path, pid=17), REFUSED)
     assert found.severity == Severity.WARNING
     assert "although process 17 holds the data directory" in found.found
 
 
-def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_path: Path) -> None:
-    """Who listens is found in /proc: here it is this very process."""
-    found = check_port(subject_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
+def test_port_used_by_another_process_is_a_problem_that_names_it(taken: str, tmp_path: Path) -> None:
+    """The doctor finds the listener in /proc. Here it is the test process."""
+    found = check_port(target_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
     assert found.severity == Severity.PROBLEM
     assert f"{taken} is in use by process {os.getpid()} (" in found.found
     assert holder_of_port(free_address()) == ""
     port = taken.rpartition(":")[2]
-    assert holder_of_port(f"192.0.2.1:{port}") == "", "it listens elsewhere, on the same port"
+    assert holder_of_port(f"192.0.2.1:{port}") == "", "a listener on another address must not match"
     assert [holder_of_port(f"{host}:{port}") != "" for host in ("0.0.0.0", "[::]", "localhost")] == [True] * 3
 
 
 @pytest.mark.parametrize(
-    ("answer", "severity", "words"),
+    ("answer", "severity", "message"),
     [
         (OWN, Severity.OK, f"10.0.0.1:7401 is in use by this node: kvnode {__version__}, up for 2 h"),
         (OWN._replace(name="n2"), Severity.PROBLEM, "in use by process 5 (x): node n2 of cluster orders"),
@@ -105,83 +105,79 @@ def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_p
         ),
     ],
 )
-def test_port_that_is_held_is_this_nodes_or_somebody_elses(
-    tmp_path: Path, answer: ProbeResult | ProbeFailure, severity: Severity, words: str
+def test_port_in_use_passes_only_if_this_node_responds(
+    tmp_path: Path, answer: ProbeResult | ProbeFailure, severity: Severity, message: str
 ) -> None:
-    """Only the node itself, of the same cluster, may have it."""
     found = judge_holder(make_subject(tmp_path).config, answer, "process 5 (x)")
-    assert (found.severity, words in found.found) == (severity, True), found
+    assert (found.severity, message in found.found) == (severity, True), found
 
 
-def test_port_of_a_node_that_waits_to_be_taken_in_is_its_own(taken: str, tmp_path: Path) -> None:
-    """It says so, and not which node it is: that it runs is known by its data directory."""
+def test_port_of_a_node_waiting_to_join_passes_if_its_data_dir_is_locked(taken: str, tmp_path: Path) -> None:
+    """Such a node does not report its name, so only the lock shows that it is this node."""
     waits = ProbeFailure("this node serves nothing yet", is_new=True)
-    severities = [check_port(subject_at(taken, tmp_path, pid), waits).severity for pid in (17, 0)]
+    severities = [check_port(target_at(taken, tmp_path, pid), waits).severity for pid in (17, 0)]
     assert severities == [Severity.OK, Severity.PROBLEM]
 
 
 def test_port_at_an_address_of_another_host_is_a_problem(tmp_path: Path) -> None:
-    """192.0.2.0/24 is nobody's (RFC 5737)."""
-    found = check_port(subject_at("192.0.2.1:7401", tmp_path), SILENT)
+    """192.0.2.0/24 is reserved for documentation (RFC 5737)."""
+    found = check_port(target_at("192.0.2.1:7401", tmp_path), REFUSED)
     assert (found.severity, found.found) == (
         Severity.PROBLEM,
         "192.0.2.1:7401 is not currently an address of this host",
     )
 
 
-def test_port_for_root_only_is_a_problem_for_another_user(tmp_path: Path) -> None:
-    """Root could bind it, the service cannot."""
-    subject = replace(subject_at("127.0.0.1:7", tmp_path), uid=12345)
-    found = check_port(subject, SILENT)
+def test_privileged_port_is_a_problem_for_an_unprivileged_user(tmp_path: Path) -> None:
+    target = replace(target_at("127.0.0.1:7", tmp_path), uid=12345)
+    found = check_port(target, REFUSED)
     assert found.severity == Severity.PROBLEM
     assert bind("127.0.0.1:7") is not None or "only root may listen there" in found.found
 
 
-async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Path) -> None:
-    """Its page says whose they are."""
+async def test_metrics_port_passes_only_if_it_serves_this_nodes_metrics(tmp_path: Path) -> None:
+    """The index page of the metrics server names its node."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(
-            encode(plain("200 OK", "")._replace(body=page("n1~2")))
-        )  # (The member, whose disk was replaced.)
+        # The suffix marks a member whose disk was replaced.
+        writer.write(encode(plain("200 OK", "")._replace(body=page("n1~2"))))
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     async with server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert await metrics_of(address) == "n1"
-        subject = subject_at(free_address(), tmp_path, metrics__listen=address)
-        assert (await check_ports(subject, SILENT))[1] == (
+        target = target_at(free_address(), tmp_path, metrics__listen=address)
+        assert (await check_ports(target, REFUSED))[1] == (
             "metrics port",
             Severity.OK,
             f"{address} is in use by this node",
             "",
         )
         other = replace(
-            subject,
-            config=subject.config.model_copy(
-                update={"node": subject.config.node.model_copy(update={"name": "n2"})}
+            target,
+            config=target.config.model_copy(
+                update={"node": target.config.node.model_copy(update={"name": "n2"})}
             ),
         )
-        found = (await check_ports(other, SILENT))[1]
+        found = (await check_ports(other, REFUSED))[1]
         assert (found.severity, f"{address} is in use by node n1" in found.found) == (Severity.PROBLEM, True)
 
 
-async def test_metrics_port_of_a_stranger_is_a_problem(
+async def test_metrics_port_used_by_another_process_is_a_problem(
     taken: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that does not answer is given up in time."""
+    """The listener never responds, so the request times out."""
     monkeypatch.setattr("kvnode.doctor.ports.METRICS_MAX", 0.1)
-    _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=taken), SILENT)
+    _, found = await check_ports(target_at(free_address(), tmp_path, metrics__listen=taken), REFUSED)
     assert found.severity == Severity.PROBLEM
     assert f"process {os.getpid()}" in found.found
 
 
-async def test_metrics_port_that_is_free_or_any_is_fine(tmp_path: Path) -> None:
-    """Port 0 is always free."""
+async def test_free_or_ephemeral_metrics_port_passes(tmp_path: Path) -> None:
     for listen in (free_address(), "127.0.0.1:0"):
-        _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=listen), SILENT)
+        _, found = await check_ports(target_at(free_address(), tmp_path, metrics__listen=listen), REFUSED)
         assert found.severity == Severity.OK
 
 
@@ -195,13 +191,13 @@ async def test_metrics_port_that_is_free_or_any_is_fine(tmp_path: Path) -> None:
         ("00000000000000000000000000000000", "::"),
     ],
 )
-@pytest.mark.skipif(sys.byteorder != "little", reason="the examples are a little-endian kernel's")
-def test_address_of_the_kernels_table_is_decoded(text: str, address: str) -> None:
-    """Both families, and an IPv4 address in an IPv6 socket."""
+@pytest.mark.skipif(sys.byteorder != "little", reason="the examples are from a little-endian kernel")
+def test_proc_net_tcp_addresses_are_decoded(text: str, address: str) -> None:
+    """The cases cover IPv4, IPv6 and an IPv4-mapped address."""
     assert decode_address(text) == address
 
 
-def test_address_of_all_interfaces_is_asked_at_the_loopback() -> None:
-    """Nobody can connect to 0.0.0.0 everywhere."""
-    asked = [reachable(listen) for listen in ("0.0.0.0:1", "[::]:2", "10.0.0.1:3", "[fd00::1]:4")]
-    assert asked == ["127.0.0.1:1", "[::1]:2", "10.0.0.1:3", "[fd00::1]:4"]
+def test_wildcard_address_is_probed_on_loopback() -> None:
+    """Connecting to a wildcard address does not work on every system."""
+    probed = [reachable(listen) for listen in ("0.0.0.0:1", "[::]:2", "10.0.0.1:3", "[fd00::1]:4")]
+    assert probed == ["127.0.0.1:1", "[::1]:2", "10.0.0.1:3", "[fd00::1]:4"]

@@ -1,4 +1,4 @@
-"""`kvnode config check` does not say ok to a configuration that `kvnode run` would refuse on this host."""
+"""Tests that `kvnode config check` rejects what `kvnode run` would reject on this host."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.storage.directory import take
 
 @pytest.fixture
 def check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Return the arguments that check a usable configuration, whose relative paths are below `tmp_path`."""
+    """Return the arguments that check a usable configuration with relative paths below `tmp_path`."""
     monkeypatch.chdir(tmp_path)
     return ["config", "check", "--preset", "local", "--node.listen", f"127.0.0.1:{free_base_port(1)}"]
 
@@ -30,7 +30,7 @@ def taken_address() -> Iterator[str]:
 
 
 def test_check_of_a_usable_configuration_changes_nothing(check: list[str], tmp_path: Path) -> None:
-    """The check creates neither the data directory nor the file for spans, which may be inside the data directory."""
+    """The check creates neither the data directory nor the span file, which may be inside it."""
     assert main([*check, "--tracing.file", "spans.jsonl"]) == 0
     assert main([*check, "--tracing.file", "kvnode-data/spans.jsonl"]) == 0
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""What the service manager hears, by datagrams on a real socket."""
+"""Tests for the sd_notify messages that a node sends to systemd, over a real datagram socket."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from kvnode.process.sd_notify import SystemdNotifier
 
 
 class Listener:
-    """systemd's end of the socket."""
+    """The receiving end of the notification socket, which stands in for systemd."""
 
     def __init__(self, address: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.socket.bind(address)
         self.socket.setblocking(False)
 
-    def heard(self) -> list[str]:
-        """All that came since."""
+    def received(self) -> list[str]:
+        """Return the messages that have arrived since the last call."""
         messages = []
         while True:
             try:
@@ -32,87 +32,85 @@ class Listener:
 
 @pytest.fixture
 def listener(tmp_path: Path) -> Iterator[Listener]:
-    """One with a path."""
+    """Yield a listener on a socket file."""
     listener = Listener(str(tmp_path / "notify"))
     yield listener
     listener.socket.close()
 
 
-def manager_of(listener: Listener, **environ: str) -> SystemdNotifier:
+def notifier_for(listener: Listener, **environ: str) -> SystemdNotifier:
     return SystemdNotifier({"NOTIFY_SOCKET": listener.socket.getsockname(), **environ})
 
 
-def test_manager_hears_each_word_of_the_protocol_in_order(listener: Listener) -> None:
-    """A start, a reload and a stop, word by word."""
-    manager = manager_of(listener)
-    manager.extend_timeout(30)
-    manager.status("RECOVERING: 1,024 records")
-    manager.ready()
-    manager.alive()
-    manager.stopping()
-    assert listener.heard() == [
+def test_notifier_sends_each_message_in_order(listener: Listener) -> None:
+    notifier = notifier_for(listener)
+    notifier.extend_timeout(30)
+    notifier.status("RECOVERING: 1,024 records")
+    notifier.ready()
+    notifier.alive()
+    notifier.stopping()
+    assert listener.received() == [
         "EXTEND_TIMEOUT_USEC=30000000",
         "STATUS=RECOVERING: 1,024 records",
         "READY=1",
         "WATCHDOG=1",
         "STOPPING=1",
     ]
-    manager.close()
+    notifier.close()
 
 
-def test_reload_names_its_moment(listener: Listener) -> None:
-    """systemd tells a reload's READY from an earlier one by the monotonic time."""
-    manager = manager_of(listener)
-    manager.reloading()
-    state, moment = listener.heard()[0].split("\n")
+def test_reload_notification_has_a_monotonic_timestamp(listener: Listener) -> None:
+    """systemd uses the timestamp to distinguish the reload's READY from an earlier one."""
+    notifier = notifier_for(listener)
+    notifier.reloading()
+    state, timestamp = listener.received()[0].split("\n")
     assert state == "RELOADING=1"
-    assert moment.startswith("MONOTONIC_USEC=")
-    assert int(moment.partition("=")[2]) > 0
-    manager.close()
+    assert timestamp.startswith("MONOTONIC_USEC=")
+    assert int(timestamp.partition("=")[2]) > 0
+    notifier.close()
 
 
-def test_status_that_has_not_changed_is_not_told_again(listener: Listener) -> None:
-    """It is asked for every second, and changes seldom."""
-    manager = manager_of(listener)
+def test_unchanged_status_is_not_sent_again(listener: Listener) -> None:
+    """The node sets its status every second, and it rarely changes."""
+    notifier = notifier_for(listener)
     for text in ("one", "one", "two", "one"):
-        manager.status(text)
-    assert listener.heard() == ["STATUS=one", "STATUS=two", "STATUS=one"]
-    manager.close()
+        notifier.status(text)
+    assert listener.received() == ["STATUS=one", "STATUS=two", "STATUS=one"]
+    notifier.close()
 
 
-def test_abstract_address_is_heard() -> None:
-    """Within containers systemd listens on names without a file, written with "@"."""
+def test_abstract_socket_address_is_supported() -> None:
+    """In containers, systemd listens on an abstract socket, whose name starts with "@"."""
     name = f"kvnode-test-{os.getpid()}"
     listener = Listener(f"\0{name}")
-    manager = SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"})
-    manager.ready()
-    assert listener.heard() == ["READY=1"]
-    manager.close()
+    notifier = SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"})
+    notifier.ready()
+    assert listener.received() == ["READY=1"]
+    notifier.close()
     listener.socket.close()
 
 
 @pytest.mark.parametrize(
     "environ", [{}, {"NOTIFY_SOCKET": ""}, {"NOTIFY_SOCKET": "vsock:2:1234", "WATCHDOG_USEC": "1000"}]
 )
-def test_manager_without_a_socket_is_silent(environ: dict[str, str]) -> None:
-    """Nobody asked to be told, or by means that Unix sockets are not."""
-    manager = SystemdNotifier(environ)
-    manager.ready()
-    manager.alive()
-    assert not manager.listens
-    assert manager.watchdog_timeout == 0
+def test_notifier_without_a_unix_socket_does_nothing(environ: dict[str, str]) -> None:
+    notifier = SystemdNotifier(environ)
+    notifier.ready()
+    notifier.alive()
+    assert not notifier.listens
+    assert notifier.watchdog_timeout == 0
 
 
-def test_manager_that_is_gone_or_deaf_holds_nothing_up(listener: Listener, tmp_path: Path) -> None:
-    """A full queue and a removed socket: the word is dropped, no error, no waiting."""
-    manager = manager_of(listener)
+def test_notifier_never_blocks_or_raises(listener: Listener, tmp_path: Path) -> None:
+    """Messages are dropped if the queue is full, the socket is gone or the notifier is closed."""
+    notifier = notifier_for(listener)
     for number in range(10_000):
-        manager.status(f"{number}")
-    assert len(listener.heard()) < 10_000
+        notifier.status(f"{number}")
+    assert len(listener.received()) < 10_000
     (tmp_path / "notify").unlink()
-    manager.ready()
-    manager.close()
-    manager.ready()
+    notifier.ready()
+    notifier.close()
+    notifier.ready()
 
 
 @pytest.mark.parametrize(
@@ -120,18 +118,16 @@ def test_manager_that_is_gone_or_deaf_holds_nothing_up(listener: Listener, tmp_p
     [("", 30.0), (str(os.getpid()), 30.0), (str(os.getppid()), 0.0)],
     ids=["any", "me", "another"],
 )
-def test_watchdog_meant_for_another_process_is_not_ours(
-    listener: Listener, process: str, timeout: float
-) -> None:
-    """WATCHDOG_PID says who is watched; children inherit the variable."""
-    manager = manager_of(listener, WATCHDOG_USEC="30000000", WATCHDOG_PID=process)
-    assert manager.watchdog_timeout == timeout
-    manager.close()
+def test_watchdog_for_another_process_is_ignored(listener: Listener, process: str, timeout: float) -> None:
+    """Child processes inherit the variables, so WATCHDOG_PID identifies the watched process."""
+    notifier = notifier_for(listener, WATCHDOG_USEC="30000000", WATCHDOG_PID=process)
+    assert notifier.watchdog_timeout == timeout
+    notifier.close()
 
 
 @pytest.mark.parametrize("text", ["", "0", "soon", "-5"])
-def test_watchdog_without_a_time_watches_nothing(listener: Listener, text: str) -> None:
-    """A time-out that is none must not end the start."""
-    manager = manager_of(listener, WATCHDOG_USEC=text)
-    assert manager.watchdog_timeout == 0
-    manager.close()
+def test_invalid_watchdog_timeout_disables_the_watchdog(listener: Listener, text: str) -> None:
+    """An invalid value must not keep the node from starting."""
+    notifier = notifier_for(listener, WATCHDOG_USEC=text)
+    assert notifier.watchdog_timeout == 0
+    notifier.close()

@@ -1,4 +1,4 @@
-"""Two clusters share a company's root, and neither accepts the other's certificates (invariant 27)."""
+"""Tests that clusters under one shared root CA reject each other's certificates (invariant 27)."""
 
 from __future__ import annotations
 
@@ -44,11 +44,11 @@ FOREIGN = "does not belong to this cluster"
 
 
 class Served(NamedTuple):
-    """The port of a node, which answers only who is calling."""
+    """A node's listener that serves only the WhoAmI RPC."""
 
     address: str
     certificates: CertificateReloader
-    guard: Authenticator
+    authenticator: Authenticator
 
 
 def config_of(directory: Path, transport: str = "kvwire", **security: str) -> Config:
@@ -59,24 +59,24 @@ def config_of(directory: Path, transport: str = "kvwire", **security: str) -> Co
 
 @asynccontextmanager
 async def serving(config: Config) -> AsyncIterator[Served]:
-    """Run a node's port with its guard and certificates."""
+    """Run a node's listener with its authenticator and certificate reloader."""
 
     async def who_am_i(request: Any, context: Any) -> bytes:
         return str(CALLER.get()).encode()
 
-    guard = Authenticator(config.security, Audit(asyncio.get_running_loop()))
-    certificates = CertificateReloader(config, guard, lambda: port.renew())
-    port = Listener(config.node.transport, "127.0.0.1:0", guard)
+    authenticator = Authenticator(config.security, Audit(asyncio.get_running_loop()))
+    certificates = CertificateReloader(config, authenticator, lambda: port.renew())
+    port = Listener(config.node.transport, "127.0.0.1:0", authenticator)
     handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
     port.door.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
     try:
-        yield Served(f"127.0.0.1:{await port.start()}", certificates, guard)
+        yield Served(f"127.0.0.1:{await port.start()}", certificates, authenticator)
     finally:
         await port.server.stop(None)
 
 
 async def answer(channel: Any, credentials: Credentials | None = None) -> str:
-    """Return whom the node takes the caller for, or else the error, as the SDK explains it to the holder of `credentials`."""
+    """Return the authenticated principal, or the error as the SDK would explain it for `credentials`."""
     try:
         return str((await channel.unary_unary(WHO_AM_I)(b"", timeout=30)).decode())
     except grpc.RpcError as error:
@@ -91,13 +91,13 @@ async def call(node: Served, credentials: Credentials, transport: str = "kvwire"
 
 
 def trusting_channel(node: Served, holder: Issued) -> Any:
-    """Open a channel that accepts every node under the root, as grpcurl would, so that only the node's check is tested."""
+    """Open a channel that trusts every node under the root, so that only the node's check is tested."""
     credentials = kvwire.ssl_channel_credentials(ROOT.pem, holder.key_pem, holder.chain)
     return kvwire.secure_channel(node.address, credentials, [("grpc.ssl_target_name_override", ANY_NODE)])
 
 
-async def verdict(node: Served, holder: Issued) -> str:
-    """Return what the node says about a certificate."""
+async def response_to(node: Served, holder: Issued) -> str:
+    """Return the node's response to a client with the certificate `holder`."""
     async with trusting_channel(node, holder) as channel:
         return await answer(channel)
 
@@ -106,7 +106,7 @@ async def verdict(node: Served, holder: Issued) -> str:
 @pytest.mark.parametrize("server", TRANSPORTS)
 @pytest.mark.parametrize("client", TRANSPORTS)
 @pytest.mark.parametrize("anchors", ANCHORS)
-async def test_cluster_works_with_any_of_its_authorities_as_the_anchor(
+async def test_cluster_works_with_any_of_its_cas_as_the_trust_anchor(
     anchors: str, client: str, server: str, tmp_path: Path
 ) -> None:
     """Both a user and a peer are recognized."""
@@ -119,11 +119,11 @@ async def test_cluster_works_with_any_of_its_authorities_as_the_anchor(
 @pytest.mark.parametrize("server", TRANSPORTS)
 @pytest.mark.parametrize("anchors", ["root", "both"])
 async def test_node_refuses_other_issuers_under_the_root(anchors: str, server: str, tmp_path: Path) -> None:
-    """These are a sibling, a sibling with the name of the cluster's authority, and the root itself."""
+    """The issuers are a sibling CA, a sibling with the name of the cluster's CA, and the root itself."""
     async with serving(config_of(Issued("n1", ORDERS).write(tmp_path, *ANCHORS[anchors]), server)) as node:
         for issuer in (BILLING, NEXT_ORDERS, ROOT):
             for name in ("admin", "n2"):
-                refusal = await verdict(node, Issued(name, issuer))
+                refusal = await response_to(node, Issued(name, issuer))
                 assert refusal.startswith("UNAUTHENTICATED")
                 assert f"{FOREIGN}: its issuer '{issuer.subject.rfc4514_string()}'" in refusal
 
@@ -143,29 +143,30 @@ async def test_client_does_not_call_a_node_of_another_cluster(
 
 
 async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: Path) -> None:
-    """Only tls.crt shows the link between the two. Without that link the node cannot know, and the doctor warns."""
+    """Only tls.crt links the two CAs. Without that link the node cannot tell, and the doctor warns."""
     policy = Issued("policy", ROOT, is_intermediate=True)
     orders = Issued("orders", policy, is_intermediate=True)
     own = Issued("n1", orders)
     async with serving(config := config_of(own.write(tmp_path, orders, ROOT))) as node:
-        assert await verdict(node, Issued("admin", orders)) == "user admin"
-        assert FOREIGN in await verdict(node, Issued("admin", ROOT))
+        assert await response_to(node, Issued("admin", orders)) == "user admin"
+        assert FOREIGN in await response_to(node, Issued("admin", ROOT))
     async with serving(config_of(Issued("n1", BILLING).write(tmp_path / "billing", ROOT))) as node:
         assert "a shared root is not enough" in await call(
             node, Issued("admin", orders).credentials(orders, ROOT)
         )
     (tmp_path / "tls.crt").write_bytes(own.pem)
     assert any(
-        "in addition to an intermediate" in one.found for one in check_certificates(look(config, "", None))
+        "in addition to an intermediate" in finding.found
+        for finding in check_certificates(look(config, "", None))
     )
 
 
 async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node always does. A client does with kvwire; with grpcio, it cannot see the node's chain."""
+    """The node always refuses. A client can refuse only with kvwire, as grpcio hides the node's chain."""
     async with serving(config_of(Issued("n1", ROOT).write(tmp_path))) as node:
-        assert FOREIGN in await verdict(node, Issued("admin", BILLING))
+        assert FOREIGN in await response_to(node, Issued("admin", BILLING))
     admin = Issued("admin", ROOT)
     monkeypatch.setenv("KVCLIENT_CREDENTIALS", str(admin.write(tmp_path / "admin")))
     async with serving(config_of(Issued("n1", BILLING).write(tmp_path, ROOT))) as node:
@@ -178,7 +179,7 @@ async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate
 async def test_client_with_only_the_root_and_no_certificate_still_connects(
     client: str, tmp_path: Path
 ) -> None:
-    """An expired intermediate that was left in its ca.crt changes nothing."""
+    """An expired intermediate that is left in the client's ca.crt has no effect."""
     expired = Issued("former", ROOT, begins=-9 * DAY, ends=-DAY, is_intermediate=True)
     async with serving(config_of(Issued("n1", ORDERS).write(tmp_path))) as node:
         for authorities in (ROOT.pem, bundle(ROOT, expired)):
@@ -186,7 +187,7 @@ async def test_client_with_only_the_root_and_no_certificate_still_connects(
 
 
 async def test_intermediate_is_rotated_by_listing_both(tmp_path: Path) -> None:
-    """An open connection loses its identity when its issuer is retired, even though the root stays in ca.crt."""
+    """An open connection loses its identity when its issuer is retired, even if the root stays in ca.crt."""
     config = config_of(Issued("n1", ORDERS).write(tmp_path, ROOT, ORDERS, NEXT_ORDERS))
     async with serving(config) as node, trusting_channel(node, Issued("admin", ORDERS)) as old:
         for own in (Issued("n1", ORDERS), Issued("n1", NEXT_ORDERS)):
@@ -204,7 +205,7 @@ async def test_intermediate_is_rotated_by_listing_both(tmp_path: Path) -> None:
 
 
 async def test_change_of_the_issuer_without_listing_it_is_logged(tmp_path: Path) -> None:
-    """No anchor is removed here, so no connection is closed, and only the guard can refuse the open one."""
+    """No trust anchor is removed, so the connection stays open and only the authenticator can reject it."""
     config = config_of(Issued("n1", ORDERS).write(tmp_path, ROOT))
     async with serving(config) as node, trusting_channel(node, Issued("admin", ORDERS)) as old:
         assert await answer(old) == "user admin"
@@ -216,8 +217,8 @@ async def test_change_of_the_issuer_without_listing_it_is_logged(tmp_path: Path)
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_trust_domain_separates_clusters_of_one_authority(transport: str, tmp_path: Path) -> None:
-    """Callers need the domain, and they require it of the node. Any authority below ca.crt may issue it."""
+async def test_trust_domain_separates_clusters_that_share_a_ca(transport: str, tmp_path: Path) -> None:
+    """Nodes and clients require the trust domain of each other. Any CA below ca.crt may issue it."""
     directory = Issued("n1", ROOT, trust_domain="orders").write(tmp_path)
     async with serving(config_of(directory, transport, trust_domain="orders")) as node:
         for issuer in (ROOT, NEXT_ORDERS):
@@ -226,8 +227,8 @@ async def test_trust_domain_separates_clusters_of_one_authority(transport: str, 
                 == "user admin"
             )
         assert await call(node, node.certificates.for_peers, transport, "n1") == "node n1"
-        assert "names no trust domain" in await verdict(node, Issued("admin", ROOT))
-        assert "names the trust domain 'billing'" in await verdict(
+        assert "names no trust domain" in await response_to(node, Issued("admin", ROOT))
+        assert "names the trust domain 'billing'" in await response_to(
             node, Issued("n2", ROOT, trust_domain="billing")
         )
         billing = Issued("n1", ROOT, trust_domain="billing").write(tmp_path / "billing")
@@ -246,15 +247,15 @@ async def test_trust_domain_separates_clusters_of_one_authority(transport: str, 
 
 
 async def test_node_without_a_trust_domain_refuses_certificates_that_name_one(tmp_path: Path) -> None:
-    """The other cluster's migration is enough to keep its certificates out."""
+    """As a result, one cluster's adoption of a trust domain already keeps its certificates out of others."""
     async with serving(config_of(Issued("n1", ROOT).write(tmp_path))) as node:
-        assert "has no security.trust_domain" in await verdict(
+        assert "has no security.trust_domain" in await response_to(
             node, Issued("admin", ROOT, trust_domain="billing")
         )
 
 
 async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path) -> None:
-    """After each step of docs/security.md, the node works with peers that have and have not taken that step."""
+    """After each step in docs/security.md, the node works with peers that have not taken that step yet."""
     authority = CertificateAuthority.create(tmp_path / "orders")
     directory = authority.issue("node", "n1")
     adopting = config_of(directory, trust_domain="orders", trust_domain_required="false")
@@ -284,19 +285,19 @@ async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path)
         assert "names no trust domain" in await call(node, admin)
 
 
-async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
+async def test_open_connection_is_rejected_once_its_issuer_expires(tmp_path: Path) -> None:
     """TLS checks the chain only during the handshake."""
     ending = Issued("ending", ROOT, ends=DAY, is_intermediate=True)
     config = config_of(Issued("n1", ORDERS).write(tmp_path, ORDERS, ending))
     async with serving(config) as node, trusting_channel(node, Issued("admin", ending)) as channel:
         assert await answer(channel) == "user admin"
         later = time.time() + 2 * DAY.total_seconds()
-        node.guard.wall_clock = lambda: later
+        node.authenticator.wall_clock = lambda: later
         assert "has expired" in await answer(channel)
 
 
 @pytest.mark.parametrize(
-    ("trusted", "domain", "security", "words"),
+    ("trusted", "domain", "security", "message"),
     [
         ((ORDERS,), "", {}, ""),
         ((ORDERS,), "orders", {"trust_domain": "orders"}, ""),
@@ -314,9 +315,11 @@ async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
     ],
 )
 def test_doctor_reports_more_trust_than_the_cluster_needs(
-    trusted: tuple[Issued, ...], domain: str, security: dict[str, str], words: str, tmp_path: Path
+    trusted: tuple[Issued, ...], domain: str, security: dict[str, str], message: str, tmp_path: Path
 ) -> None:
-    """It reports nothing if ca.crt holds only the cluster's own intermediate."""
+    """The doctor reports nothing if ca.crt holds only the cluster's own intermediate."""
     config = config_of(Issued("n1", ORDERS, trust_domain=domain).write(tmp_path, *trusted), **security)
-    found = [one.found for one in check_certificates(look(config, "", None)) if one.severity != "ok"]
-    assert [words in one for one in found] == ([True] if words else [])
+    found = [
+        finding.found for finding in check_certificates(look(config, "", None)) if finding.severity != "ok"
+    ]
+    assert [message in finding for finding in found] == ([True] if message else [])

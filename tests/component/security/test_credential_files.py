@@ -1,4 +1,4 @@
-"""Credentials as other tools write them: the forms of PEM, the types of keys, and renewals that come too early."""
+"""Tests for credentials written by other tools: PEM variants, key types and premature renewals."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ FORMS: dict[str, Callable[[bytes], bytes]] = {
 
 
 def trusted_certificate(issued: Issued, settings: str) -> bytes:
-    """Return what `openssl x509 -trustout` writes. `settings` is the DER of the trust settings, in hexadecimal."""
+    """Return the output of `openssl x509 -trustout`. `settings` is the trust settings' DER in hexadecimal."""
     body = base64.encodebytes(issued.certificate.public_bytes(Encoding.DER) + bytes.fromhex(settings))
     return b"-----BEGIN TRUSTED CERTIFICATE-----\n" + body + b"-----END TRUSTED CERTIFICATE-----\n"
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_pem_of_other_tools_is_the_same_to_the_sdk_the_node_and_kvwire(form: str, tmp_path: Path) -> None:
+def test_pem_variants_are_accepted_by_the_sdk_the_node_and_kvwire(form: str, tmp_path: Path) -> None:
     """Both transports receive the strict form, and unchanged files are not mistaken for a renewal."""
     for path in NODE.write(tmp_path).iterdir():
         path.write_bytes(FORMS[form](path.read_bytes()))
@@ -82,7 +82,7 @@ def test_traditional_key_may_share_a_file_with_its_certificate(key_type: str, tm
 
 
 def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
-    """The others are rejected for serverAuth, and trusted only for emailProtection."""
+    """The second CA is rejected for serverAuth, and the third is trusted only for emailProtection."""
     bundle = trusted_certificate(AUTHORITY, "300c300a06082b06010505070301")
     bundle += trusted_certificate(Issued("rejected"), "300ca00a06082b06010505070301")
     bundle += trusted_certificate(Issued("mail"), "300c300a06082b06010505070304")
@@ -90,7 +90,7 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "words"),
+    ("name", "content", "message"),
     [
         *(
             (
@@ -126,28 +126,33 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
         "truncated",
     ],
 )
-def test_unusable_file_is_named_with_its_fault(name: str, content: bytes, words: str, tmp_path: Path) -> None:
-    """The SDK and the doctor say the same."""
+def test_unusable_file_error_names_the_file_and_the_cause(
+    name: str, content: bytes, message: str, tmp_path: Path
+) -> None:
+    """The SDK and the doctor report the same message."""
     (NODE.write(tmp_path) / name).write_bytes(content)
-    with pytest.raises(InvalidArgument, match=words):
+    with pytest.raises(InvalidArgument, match=message):
         Credentials.read(tmp_path)
-    assert words in diagnosis(tmp_path)
+    assert message in diagnosis(tmp_path)
 
 
 @pytest.mark.parametrize("key_type", KEYS)
 def test_certificate_is_read_as_cryptography_wrote_it(key_type: str) -> None:
-    """The end is after 2049, so the two times have different encodings."""
+    """The certificate expires after 2049, so its two times have different encodings."""
     issued = Issued("n1", AUTHORITY, key_type, ends=36_500 * DAY)
-    made = issued.certificate
+    certificate = issued.certificate
     (read,) = x509.describe_certificates(issued.pem)
-    assert (read.not_before, read.not_after) == (made.not_valid_before_utc, made.not_valid_after_utc)
+    assert (read.not_before, read.not_after) == (
+        certificate.not_valid_before_utc,
+        certificate.not_valid_after_utc,
+    )
     assert read.key_type == key_type.removesuffix("-2048")
     assert read.issuer == x509.describe_certificates(AUTHORITY.pem)[0].subject != read.subject
 
 
 @pytest.mark.parametrize("key_type", ["Ed448", "ECDSA secp256k1", "RSA-1024"])
 def test_unsupported_key_is_rejected_by_name(key_type: str, tmp_path: Path) -> None:
-    """The SDK rejects it before it connects."""
+    """The SDK rejects the key before it connects."""
     Issued("n1", AUTHORITY, key_type).write(tmp_path)
     with pytest.raises(InvalidArgument, match=f"key of type {key_type};"):
         Credentials.read(tmp_path)
@@ -159,14 +164,17 @@ def write_rsa_pss(directory: Path) -> None:
     if shutil.which("openssl") is None:
         pytest.skip("needs the openssl command")
     (NODE.write(directory) / "ca.key").write_bytes(AUTHORITY.key_pem)
-    command = "openssl req -config /dev/null -newkey rsa-pss -nodes -keyout tls.key -out tls.crt -subj /CN=n1 -days 365"
-    command += " -CA ca.crt -CAkey ca.key -addext subjectAltName=URI:kvnode:node:n1,DNS:n1.node.kvnode,DNS:node.kvnode"
+    command = (
+        "openssl req -config /dev/null -newkey rsa-pss -nodes -keyout tls.key -out tls.crt -subj /CN=n1"
+        " -days 365 -CA ca.crt -CAkey ca.key"
+        " -addext subjectAltName=URI:kvnode:node:n1,DNS:n1.node.kvnode,DNS:node.kvnode"
+    )
     subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
 
 
 @pytest.mark.parametrize("key_type", ["Ed25519", "ECDSA P-521", "RSA-PSS"])
 def test_key_that_grpcio_lacks_is_rejected_only_where_grpcio_is_chosen(key_type: str, tmp_path: Path) -> None:
-    """A node with kvwire takes it, and its doctor warns about clients that use grpcio."""
+    """A node with kvwire accepts the key, and the doctor warns about clients that use grpcio."""
     if key_type == "RSA-PSS":
         write_rsa_pss(tmp_path)
     else:
@@ -186,7 +194,7 @@ def test_key_that_grpcio_lacks_is_rejected_only_where_grpcio_is_chosen(key_type:
             connect(f"kv://127.0.0.1:9?transport=grpcio&credentials={tmp_path}")
 
 
-def test_grpcio_node_rejects_an_authority_whose_key_grpcio_lacks(tmp_path: Path) -> None:
+def test_grpcio_node_rejects_a_ca_with_an_unsupported_key(tmp_path: Path) -> None:
     """grpcio verifies certificates that Ed25519 has signed, but not those of Ed448."""
     config = Config.load(
         None, {"security.credentials": str(tmp_path), "node.transport": "grpcio"}, {}, "local"
@@ -199,7 +207,7 @@ def test_grpcio_node_rejects_an_authority_whose_key_grpcio_lacks(tmp_path: Path)
     assert diagnosis(tmp_path).startswith("warning: the CA of tls.crt has a key of type Ed448")
 
 
-def test_authority_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> None:
+def test_ca_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> None:
     """OpenSSL itself reports only an internal error."""
     assert "key of type RSA-1024" in diagnosis(
         Issued("n1", Issued("authority", key_type="RSA-1024")).write(tmp_path)
@@ -207,7 +215,7 @@ def test_authority_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> N
 
 
 def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
-    """Open a channel that follows the directory. It makes no connection."""
+    """Open a channel that reloads its credentials from their directory. It does not connect."""
     return _auth_channel.authenticated(
         partial(async_channel, transport, "127.0.0.1:9", ()), "127.0.0.1:9", credentials
     )
@@ -222,7 +230,7 @@ def in_use(channel: Any) -> Credentials:
 async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A new token is taken meanwhile, and a channel that is opened meanwhile gets the last valid certificate too."""
+    """Meanwhile a new token is picked up, and a newly opened channel also gets the last valid certificate."""
     monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY).write(tmp_path))
     valid = Issued("admin", AUTHORITY)
@@ -248,7 +256,6 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
 async def test_grpcio_client_keeps_its_certificate_if_the_new_key_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its calls continue with the old certificate."""
     monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY).write(tmp_path))
     channel = open_channel(first, "grpcio")

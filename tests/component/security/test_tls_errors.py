@@ -112,11 +112,11 @@ async def error_of_write(transport: str, address: str, credentials: Credentials)
 async def test_failed_handshake_is_a_definite_error_that_names_its_cause(
     case: str, client: str, server: str
 ) -> None:
-    """Its advice replaces the general one, which is to check that the nodes run."""
-    own, credentials, words = FAILURES[case]
+    """The specific advice replaces the generic advice to check that the nodes are running."""
+    own, credentials, message = FAILURES[case]
     async with serving(server, own) as address:
         error = await error_of_write(client, address, credentials)
-    assert words.lower() in str(error).lower()
+    assert message.lower() in str(error).lower()
     assert "Check that the nodes run" not in str(error)
     assert (error.reason, error.definite) == (CONNECT_FAILED, True)
 
@@ -129,7 +129,6 @@ async def test_stopped_node_is_not_blamed_on_the_certificate(client: str) -> Non
 
 
 async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> None:
-    """It used to report that no kvnode answers."""
     async with serving("kvwire", NODE) as address:
         answer = await ask(address, "kvwire", credentials=NODE.credentials(OTHER_AUTHORITY))
     assert isinstance(answer, ProbeFailure)
@@ -138,7 +137,7 @@ async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> Non
 
 
 async def test_rejected_client_can_still_write_and_then_read_the_alert() -> None:
-    """In TLS 1.3 a client writes before it learns of the rejection. A reset would fail the write and hide the alert."""
+    """In TLS 1.3 a client writes before it learns of the rejection. A TCP reset would hide the alert."""
     own = FAILURES["client expired"][1]
     context = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
 

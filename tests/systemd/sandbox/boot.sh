@@ -1,17 +1,17 @@
 #!/bin/bash
-# Makes a throw-away machine of the namespaces it is started in, and becomes its systemd (PID 1). `machine.py` starts it:
+# Turns its namespaces into a disposable machine and executes systemd as PID 1. machine.py starts it as:
 #
 #     unshare --pid --fork --kill-child --mount --uts --ipc --net --propagation private boot.sh ROOT NAME CGROUP STAGE
 #
-# ROOT    an empty directory; the machine's root, a tmpfs, is mounted over it, here and nowhere else
+# ROOT    an empty directory, over which the machine's root (a tmpfs) is mounted in this namespace only
 # NAME    the machine's host name
-# CGROUP  a name for its control group
-# STAGE   what `make install DESTDIR=STAGE` made: its usr/ lies over this host's /usr, its opt/ is the machine's /opt, read-only;
-#         empty: nothing is installed, and what is written to /usr and /opt stays in the machine
+# CGROUP  the name of the machine's cgroup
+# STAGE   the output of `make install DESTDIR=STAGE`. Its usr/ is overlaid on the host's /usr and its opt/
+#         becomes /opt, both read-only. If STAGE is empty, nothing is installed and both are writable.
 set -eu
 export ROOT=$1 NAME=$2 CGROUP=$3 STAGE=$4
 
-# A control group of its own: who is in it when the cgroup namespace is made, sees it as the root of them all.
+# Move into a new cgroup first. It becomes the root of the cgroup namespace that is created below.
 mount -t tmpfs -o mode=755,size=1g machine "$ROOT"
 mkdir "$ROOT/cgroups"
 mount -t cgroup2 cgroup2 "$ROOT/cgroups"
@@ -31,7 +31,7 @@ in_the_machine() {
 	ln -s /run/lock var/lock
 	for directory in bin sbin lib lib64; do ln -s "usr/$directory" "$directory"; done
 
-	# Programs: those of this host, and over them what is installed. Without an upper directory an overlay is read-only.
+	# Overlay the installed files on the host's programs. An overlay without an upper directory is read-only.
 	if [ -n "$STAGE" ]; then
 		mount -t overlay -o "lowerdir=$STAGE/usr:/usr" usr usr
 		mount --bind "$STAGE/opt" opt
@@ -41,7 +41,7 @@ in_the_machine() {
 		mount -t overlay -o lowerdir=/usr,upperdir=.usr/written,workdir=.usr/work usr usr
 	fi
 
-	# The least of /etc; root and nobody are this host's, all others are for systemd-sysusers to make.
+	# Create a minimal /etc with the users root and nobody. systemd-sysusers creates the others.
 	for file in ld.so.cache protocols services; do
 		if [ -e "/etc/$file" ]; then cp "/etc/$file" etc/; fi
 	done
@@ -51,7 +51,7 @@ in_the_machine() {
 	printf '%s\n' '127.0.0.1 localhost' '::1 localhost' >etc/hosts
 	echo "$NAME" >etc/hostname
 	hostname "$NAME"
-	tr -d - </proc/sys/kernel/random/uuid >etc/machine-id # (An empty one would make this a first boot.)
+	tr -d - </proc/sys/kernel/random/uuid >etc/machine-id # An empty id would trigger first-boot setup.
 	echo 'ID=lab' >etc/os-release
 	: >etc/fstab
 	ln -s /usr/share/zoneinfo/UTC etc/localtime
@@ -59,7 +59,7 @@ in_the_machine() {
 		ln -s /dev/null "etc/systemd/system/$unit"
 	done
 
-	# Devices, processes, control groups; this host's kernel settings are out of reach.
+	# Set up /dev, /proc and /sys. The host's kernel settings are mounted read-only.
 	mount -t tmpfs -o mode=755,nosuid devices dev
 	for device in null:1:3 zero:1:5 full:1:7 random:1:8 urandom:1:9 tty:5:0; do
 		IFS=: read -r name major minor <<<"$device"
@@ -83,9 +83,10 @@ in_the_machine() {
 	cd /
 	umount -l /outside
 	rmdir /outside
-	mount --make-rshared / # (Else credentials do not arrive in services: LoadCredential= gives them by a mount.)
+	mount --make-rshared / # LoadCredential= needs mount propagation to pass credentials to services.
 
-	# What a container manager would leave to it: among what is missing are modules, raw I/O, the clock and the kernel's log.
+	# Keep the capabilities that a container manager would grant. Loading modules, raw I/O, setting the clock
+	# and reading the kernel log are not among them.
 	local capabilities=-all name
 	for name in chown dac_override dac_read_search fowner fsetid ipc_owner kill lease linux_immutable mknod net_admin \
 		net_bind_service net_broadcast net_raw setfcap setgid setpcap setuid sys_admin sys_boot sys_chroot sys_nice sys_ptrace; do

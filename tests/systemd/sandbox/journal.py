@@ -1,7 +1,4 @@
-"""Entries of the journal, for tests: who said what, how urgent it was, and kvnode's own lines taken apart.
-
-Owns the reading of `journalctl --output=json`. Runs nothing.
-"""
+"""Parses the output of `journalctl --output=json`, including kvnode's JSON log lines."""
 
 from __future__ import annotations
 
@@ -15,29 +12,29 @@ ERROR = 3
 WARNING = 4
 INFO = 6
 DEBUG = 7
-"""Priorities of syslog: the smaller, the more urgent."""
+"""Syslog priorities. A lower number is more urgent."""
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One entry."""
+    """An entry of the systemd journal."""
 
     time: float
-    """When it was written, Unix time. (The journal's own order is that of arrival, and there are several ways into it.)"""
+    """The Unix time at which the entry was written. The journal's own order is that of arrival."""
     message: str
     priority: int
     pid: int
     is_from_process: bool
-    """Whether a process of the unit wrote it; else systemd said it of the unit."""
+    """True if a process of the unit wrote the entry, and False if systemd wrote it about the unit."""
 
     @property
     def event(self) -> str:
-        """Of a JSON line of kvnode what happened; else ""."""
+        """The event of a kvnode log line, or "" for any other entry."""
         return str(self.fields.get("event", ""))
 
     @property
     def fields(self) -> dict[str, Any]:
-        """A JSON line of kvnode; else {}."""
+        """The fields of a kvnode log line, or {} for any other entry."""
         if not (self.is_from_process and self.message.startswith('{"')):
             return {}
         found: dict[str, Any] = json.loads(self.message)
@@ -45,14 +42,14 @@ class Entry:
 
 
 def parse(text: str, without: str = "") -> list[Entry]:
-    """What `journalctl --output=json` printed, but for the entry of that cursor, in the order in which it was written."""
+    """Return the entries in the order in which they were written, except the one at the cursor `without`."""
     raw = [json.loads(line) for line in text.splitlines()]
     return sorted((_entry(each) for each in raw if each["__CURSOR"] != without), key=lambda entry: entry.time)
 
 
 def _entry(raw: dict[str, Any]) -> Entry:
     message = raw.get("MESSAGE") or ""
-    if isinstance(message, list):  # (Bytes that are not text.)
+    if isinstance(message, list):  # journalctl prints binary messages as a list of bytes.
         message = bytes(message).decode(errors="replace")
     time = int(raw.get("_SOURCE_REALTIME_TIMESTAMP", raw["__REALTIME_TIMESTAMP"])) / 1e6
     entry = Entry(

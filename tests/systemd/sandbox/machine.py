@@ -1,11 +1,10 @@
-"""A machine with a real systemd as PID 1, made of namespaces: it boots in half a second and leaves nothing behind.
+"""A disposable machine made of Linux namespaces, with a real systemd as PID 1. It boots in half a second.
 
-Owns the machine's life, and what a test asks of it: commands, files, properties of units, the journal. Knows nothing of kvnode.
-The machine has this host's /usr with a stage's files over it, read-only, and all else of its own: processes, mounts, network,
-host name, control groups, users. What is written lies in memory and is gone with the machine.
+The machine sees the host's /usr with a staged installation overlaid, read-only. It has its own processes,
+mounts, network, host name, cgroups and users. Its files are in memory and disappear with it.
 
-It ends with `kill`, with the process that made it, however that ends, or by itself. Only an empty control group may be left
-then; the next machine removes it.
+The machine stops when `kill` is called, when it halts, or when the process that created it exits for any
+reason. At most an empty cgroup is left behind, and the next machine removes it.
 """
 
 from __future__ import annotations
@@ -25,23 +24,29 @@ from typing import TypeVar
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.journal import Entry, parse
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 
 BOOT = Path(__file__).with_name("boot.sh")
 BOOT_TIMEOUT_S = 30.0
 TIMEOUT_S = 60.0
-"""After which what is waited for will not come any more: it is no claim about how long that takes."""
+"""The default timeout for waits. It detects hangs and is not a performance requirement."""
 POLL_INTERVAL_S = 0.05
 _GROUP = "kvnode-lab"
 _numbers = itertools.count(1)
 
 
 class Machine:
-    """Of one test, or of several that share it. A context manager; it has booted when the constructor returns."""
+    """A booted sandbox machine, which several tests may share. It is a context manager."""
 
     def __init__(self, stage: Path | None, directory: Path, name: str = "lab") -> None:
-        """`stage`: what `make install` made for it; None: nothing is installed there, and /usr and /opt can be written to.
-        `directory`: an empty one, for its root to be mounted over; beside it lies what it said on its console."""
+        """Boot the machine and wait until systemd has finished starting.
+
+        Args:
+            stage: The output of `make install`. With None, nothing is installed, and /usr and /opt are
+                writable.
+            directory: An empty directory to mount the root over. The console log is written next to it.
+            name: The host name.
+        """
         self.name = name
         self._group = f"{_GROUP}-{os.getpid()}-{next(_numbers)}"
         remove_leftovers()
@@ -50,7 +55,7 @@ class Machine:
         with self._console.open("wb") as console:
             self._process = namespaces.spawn(namespaces.OF_A_MACHINE, command, console)
         self.pid = 0
-        """Of its systemd, as this host counts."""
+        """The PID of the machine's systemd, as seen from the host."""
         try:
             self._await_boot()
         except BaseException:
@@ -67,8 +72,8 @@ class Machine:
         deadline = time.monotonic() + BOOT_TIMEOUT_S
         while True:
             if self._process.poll() is not None or time.monotonic() > deadline:
-                said = self._console.read_text(errors="replace")[-2000:]
-                raise RuntimeError(f"systemd did not boot (exit code {self._process.poll()}): {said}")
+                console = self._console.read_text(errors="replace")[-2000:]
+                raise RuntimeError(f"systemd did not boot (exit code {self._process.poll()}): {console}")
             self.pid = self.pid or self._find_systemd()
             if self.pid and self.run("systemctl", "is-system-running", check=False).stdout.strip() in (
                 "running",
@@ -85,79 +90,79 @@ class Machine:
             return next(
                 (int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "systemd\n"), 0
             )
-        except FileNotFoundError:  # (It ended between two looks.)
+        except FileNotFoundError:  # The process exited between two reads.
             return 0
 
-    # ---- what a test asks --------------------------------------------------------------------------------------------
+    # ---- commands, files and the journal ----
 
     def run(
         self, *command: str, check: bool = True, timeout_s: float = 60.0
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command in the machine, as its root. Raises AssertionError when it fails, unless `check` is False."""
+        """Run a command as root in the machine. Raise AssertionError if it fails and `check` is True."""
         return namespaces.run(["nsenter", "--target", str(self.pid), "--all", *command], timeout_s, check)
 
-    def call(self, work: Callable[[], Answer]) -> Answer:
-        """What a function of this process answers in the machine's network."""
+    def call(self, work: Callable[[], T]) -> T:
+        """Call `work` in the machine's network namespace, and return its result."""
         return namespaces.call_in_network(self.pid, work)
 
     def path(self, path: str) -> Path:
-        """A file of the machine, as this host sees it."""
+        """Return the path through which the host can access a file of the machine."""
         return Path(f"/proc/{self.pid}/root") / path.lstrip("/")
 
     def write(self, path: str, text: str, mode: int = 0o644) -> None:
-        """Write a file in the machine, and the directories above it."""
+        """Write a file in the machine, creating its parent directories."""
         file = self.path(path)
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         file.chmod(mode)
 
     def add_drop_in(self, unit: str, name: str, text: str) -> None:
-        """Add settings to a unit: they are in force for what starts from now on."""
+        """Add a drop-in to a unit. It takes effect the next time the unit starts."""
         self.write(f"/run/systemd/system/{unit}.d/{name}.conf", text)
         self.run("systemctl", "daemon-reload")
 
     def remove_drop_in(self, unit: str, name: str) -> None:
-        """Take back what `add_drop_in` has added."""
+        """Remove a drop-in that `add_drop_in` added."""
         self.path(f"/run/systemd/system/{unit}.d/{name}.conf").unlink()
         self.run("systemctl", "daemon-reload")
 
     def show(self, unit: str, *properties: str) -> dict[str, str]:
-        """Properties of a unit, by name, as `systemctl show` has them."""
+        """Return the named properties of a unit, as `systemctl show` prints them."""
         shown = self.run("systemctl", "show", unit, f"--property={','.join(properties)}").stdout
         return dict(line.split("=", 1) for line in shown.splitlines())
 
     def mark(self) -> str:
-        """A place in the journal: its present end."""
+        """Return a cursor for the current end of the journal."""
         self.run("journalctl", "--sync")
         return (
             self.run("journalctl", "--lines=0", "--show-cursor").stdout.strip().rpartition("-- cursor: ")[2]
         )
 
     def journal(self, unit: str, *options: str, since: str = "") -> list[Entry]:
-        """What the journal has of a unit, oldest first: what its processes said, and what systemd said of it; `since` a mark.
+        """Return the journal entries from and about a unit, oldest first.
 
-        `options` are journalctl's.
+        `since` is a cursor, and only later entries are returned. `options` are passed to journalctl.
         """
         self.run("journalctl", "--sync")
-        # (Together with a unit, --after-cursor leaves out one entry too many.)
+        # Combined with --unit, --after-cursor skips one entry too many.
         begin = (f"--cursor={since}",) if since else ()
         return parse(
             self.run("journalctl", f"--unit={unit}", "--output=json", "--all", *begin, *options).stdout, since
         )
 
-    def until(self, probe: Callable[[], Answer], what: str, timeout_s: float = TIMEOUT_S) -> Answer:
-        """The first true answer of `probe`. Blocks."""
+    def until(self, probe: Callable[[], T], what: str, timeout_s: float = TIMEOUT_S) -> T:
+        """Poll `probe` until it returns a true value, and return that value."""
         deadline = time.monotonic() + timeout_s
         while not (answer := probe()):
             if time.monotonic() > deadline:
-                raise AssertionError(f"{what}: not within {timeout_s:.0f} s")
+                raise AssertionError(f"timed out after {timeout_s:.0f} s waiting for {what}")
             time.sleep(POLL_INTERVAL_S)
         return answer
 
-    # ---- its end -----------------------------------------------------------------------------------------------------
+    # ---- shutdown ----
 
     def halt(self, timeout_s: float = TIMEOUT_S) -> None:
-        """Shut down in good order: every unit is stopped. Then nothing runs any more."""
+        """Shut the machine down cleanly, stopping every unit, and clean up."""
         os.kill(self.pid, signal.SIGRTMIN + 3)
         try:
             self._process.wait(timeout_s)
@@ -165,34 +170,34 @@ class Machine:
             self.kill()
 
     def kill(self) -> None:
-        """Pull the plug, and clean up. Idempotent."""
+        """Kill the machine and clean up. This method is idempotent."""
         if self._process.poll() is None:
-            # (The kernel ends all other processes of the machine before PID 1 is gone.)
+            # The kernel kills all other processes of the machine before PID 1 exits.
             os.kill(self.pid or self._process.pid, signal.SIGKILL)
             self._process.wait()
         remove_leftovers(self._group)
 
 
 def remove_leftovers(own: str = "") -> None:
-    """Remove the control groups of a machine that has ended, and those of any whose maker is no more."""
+    """Remove the cgroup named `own` and those of all machines whose creator has exited."""
     with _mounted_groups() as groups:
         for group in groups:
-            maker = re.fullmatch(rf"{_GROUP}-(\d+)-.+", group.name)
-            if group.name == own or (maker and not Path(f"/proc/{maker[1]}").exists()):
+            creator = re.fullmatch(rf"{_GROUP}-(\d+)-.+", group.name)
+            if group.name == own or (creator and not Path(f"/proc/{creator[1]}").exists()):
                 for below, _, _ in os.walk(group, topdown=False):
-                    with suppress(FileNotFoundError):  # (Another machine that begins was quicker.)
+                    with suppress(FileNotFoundError):  # Another starting machine may remove it first.
                         os.rmdir(below)
 
 
-def control_groups_of(maker: int) -> list[str]:
-    """The names of the control groups of all machines that a process has made, and that are still there."""
+def control_groups_of(creator: int) -> list[str]:
+    """Return the names of the remaining cgroups of all machines that the process `creator` started."""
     with _mounted_groups() as groups:
-        return [group.name for group in groups if group.name.startswith(f"{_GROUP}-{maker}-")]
+        return [group.name for group in groups if group.name.startswith(f"{_GROUP}-{creator}-")]
 
 
 @contextmanager
 def _mounted_groups() -> Iterator[list[Path]]:
-    """The control groups of all machines, wherever this host has control groups mounted, or has not."""
+    """Yield the cgroups of all machines through a private mount, since the host may not have one."""
     shell = (
         'mount -t cgroup2 cgroup2 "$1"; echo "$1$(sed -n s/^0:://p /proc/self/cgroup)"; exec sleep infinity'
     )

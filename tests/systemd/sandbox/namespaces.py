@@ -1,6 +1,6 @@
-"""Linux namespaces, as far as the lab needs them: processes that end with the test, and work inside of another network.
+"""Starts processes in new Linux namespaces and runs code in another process's network namespace.
 
-Owns how namespaces are made and entered. Never touches those of the host.
+The host's own namespaces are never modified.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import IO, TypeVar
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 
 ENVIRONMENT = {
     "PATH": "/usr/sbin:/usr/bin:/sbin:/bin:/usr/local/bin",
@@ -20,7 +20,7 @@ ENVIRONMENT = {
     "SYSTEMD_PAGER": "",
     "SYSTEMD_COLORS": "0",
 }
-"""Of all commands of the lab; nothing of the caller's environment reaches them."""
+"""The environment of all sandbox commands. Nothing is inherited from the caller."""
 OF_A_MACHINE = (
     "--pid",
     "--fork",
@@ -32,14 +32,14 @@ OF_A_MACHINE = (
     "--propagation",
     "private",
 )
-"""The new namespaces of a machine, for `unshare`; its control groups are for boot.sh."""
+"""The `unshare` options for a machine. boot.sh creates the cgroup namespace itself."""
 _CLONE_NEWNET = 0x40000000
 
 
 def spawn(
     namespaces: Sequence[str], command: Sequence[str], output: IO[bytes] | int
 ) -> subprocess.Popen[bytes]:
-    """A process in new namespaces. It ends with this one, also where that is killed, and whatever it started ends with it."""
+    """Start a process in new namespaces. It is killed when this process exits, even by SIGKILL."""
     return subprocess.Popen(
         ["setpriv", "--pdeathsig", "KILL", "unshare", *namespaces, *command],
         env=ENVIRONMENT,
@@ -53,26 +53,26 @@ def spawn(
 def run(
     command: Sequence[str], timeout_s: float = 60.0, check: bool = True
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end. Raises AssertionError with all it said when it fails, unless `check` is False."""
+    """Run a command. Raise AssertionError with its output if it fails and `check` is True."""
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=timeout_s)
     if check and done.returncode:
         raise AssertionError(f"{' '.join(command)}\nexit code {done.returncode}\n{done.stdout}{done.stderr}")
     return done
 
 
-def call_in_network(pid: int, work: Callable[[], Answer]) -> Answer:
-    """What `work()` answers in the network of a process: every socket that it, and threads of its own, open is there.
+def call_in_network(pid: int, work: Callable[[], T]) -> T:
+    """Call `work` in the network namespace of the process `pid`, and return its result.
 
-    Namespaces belong to threads, and a new thread has those of the one that starts it: so this works for anything that opens
-    its sockets by itself, such as the SDK.
+    Namespaces belong to threads, and a new thread inherits those of the thread that starts it. Every socket
+    that `work` or its threads open is therefore in that network, including those of the SDK.
     """
-    answers: list[Answer] = []
+    results: list[T] = []
     errors: list[BaseException] = []
 
     def enter_and_work() -> None:
         try:
             _enter_network(pid)
-            answers.append(work())
+            results.append(work())
         except BaseException as error:
             errors.append(error)
 
@@ -81,7 +81,7 @@ def call_in_network(pid: int, work: Callable[[], Answer]) -> Answer:
     thread.join()
     if errors:
         raise errors[0]
-    return answers[0]
+    return results[0]
 
 
 def _enter_network(pid: int) -> None:

@@ -1,7 +1,7 @@
-"""A private network of machines: a bridge in a network namespace of its own, and a cable to each machine.
+"""A private network of sandbox machines: a bridge in its own namespace, with a veth pair to each machine.
 
-Owns the bridge, the cables and the addresses. The host's network never sees any of it. It ends with `close`, or with the
-process that made it; cables end with either of their ends.
+The host's network is not affected. The network disappears on `close` or when the process that created it
+exits.
 """
 
 from __future__ import annotations
@@ -13,30 +13,30 @@ from typing import TypeVar
 from tests.systemd.sandbox import namespaces
 from tests.systemd.sandbox.machine import Machine
 
-Answer = TypeVar("Answer")
+T = TypeVar("Answer")
 
 PREFIX = "10.0.0"
-"""As in the examples that are installed."""
+"""The prefix that the installed example configurations use."""
 OWN_ADDRESS = f"{PREFIX}.254"
-"""Of who calls from the network itself."""
+"""The bridge's address, which is the source address of code that `Network.call` runs."""
 NEIGHBOURS = {"base_reachable_time_ms": 500, "delay_first_probe_time": 0, "retrans_time_ms": 100}
-"""Who takes over another machine's address is found within a second; with the kernel's settings it may take a minute."""
+"""ARP settings that detect a moved address within a second. The kernel's defaults may take a minute."""
 
 
 class Network:
-    """10.0.0.0/24. A context manager."""
+    """The private network 10.0.0.0/24. It is a context manager."""
 
     def __init__(self) -> None:
         self._process = namespaces.spawn(
             ("--net",), ["sh", "-c", "echo; exec sleep infinity"], subprocess.PIPE
         )
         assert self._process.stdout is not None
-        self._process.stdout.readline()  # The namespace is there.
+        self._process.stdout.readline()  # Wait until the namespace exists.
         self._ip("link", "set", "lo", "up")
         self._ip("link", "add", "bridge", "type", "bridge", "forward_delay", "0")
         self._ip("address", "add", f"{OWN_ADDRESS}/24", "dev", "bridge")
         self._ip("link", "set", "bridge", "up")
-        _forget_quickly(self.pid, "bridge")
+        _shorten_arp_timeouts(self.pid, "bridge")
 
     def __enter__(self) -> Network:
         return self
@@ -45,35 +45,35 @@ class Network:
         self.close()
 
     def attach(self, machine: Machine, number: int) -> str:
-        """Give a machine its cable and the address 10.0.0.`number`, which is returned."""
+        """Connect a machine to the bridge as 10.0.0.`number`, and return that address."""
         address = f"{PREFIX}.{number}"
-        cable = f"machine{number}"
-        self._ip("link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.pid))
-        self._ip("link", "set", cable, "master", "bridge", "up")
+        link = f"machine{number}"
+        self._ip("link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", str(machine.pid))
+        self._ip("link", "set", link, "master", "bridge", "up")
         _ip(machine.pid, "address", "add", f"{address}/24", "dev", "eth0")
         _ip(machine.pid, "link", "set", "eth0", "up")
-        _forget_quickly(machine.pid, "eth0")
+        _shorten_arp_timeouts(machine.pid, "eth0")
         return address
 
-    def call(self, work: Callable[[], Answer]) -> Answer:
-        """What a function of this process answers in this network, which reaches all machines."""
+    def call(self, work: Callable[[], T]) -> T:
+        """Call `work` in the bridge's namespace, which can reach all machines, and return its result."""
         return namespaces.call_in_network(self.pid, work)
 
     @property
     def pid(self) -> int:
-        """Of a process in this network, which reaches all machines."""
+        """The PID of a process in the bridge's namespace."""
         return self._process.pid
 
     def add_address(self, address: str) -> None:
-        """Another address, as "192.0.2.254/24", of who calls from the network itself."""
+        """Add another source address, such as "192.0.2.254/24", to the bridge."""
         self._ip("address", "add", address, "dev", "bridge")
 
     def set_cable(self, number: int, plugged: bool) -> None:
-        """Pull a machine's cable, or plug it in again."""
+        """Bring a machine's link up or down."""
         self._ip("link", "set", f"machine{number}", "up" if plugged else "down")
 
     def close(self) -> None:
-        """End it. Idempotent."""
+        """Destroy the network. This method is idempotent."""
         self._process.kill()
         self._process.communicate()
 
@@ -85,7 +85,7 @@ def _ip(pid: int, *arguments: str) -> None:
     namespaces.run(["nsenter", "--target", str(pid), "--net", "ip", *arguments])
 
 
-def _forget_quickly(pid: int, device: str) -> None:
+def _shorten_arp_timeouts(pid: int, device: str) -> None:
     settings = [
         f"echo {value} > /proc/sys/net/ipv4/neigh/{device}/{name}" for name, value in NEIGHBOURS.items()
     ]

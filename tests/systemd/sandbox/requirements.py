@@ -1,6 +1,6 @@
-"""What the lab needs of the host it runs on: root, namespaces, systemd, and a few small programs.
+"""Checks that the host can run the sandbox, which needs root, namespaces, systemd and a few programs.
 
-Owns the reasons for skipping. Changes nothing: what it tries out happens in namespaces that end with the attempt.
+The check runs in temporary namespaces and does not change the host.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PROGRAMS = {
     "procps": ("kill",),
     "python3-venv": ("/usr/bin/python3",),
 }
-"""By the Debian packages that have them."""
+"""The required programs, by the Debian package that provides them."""
 
 _ATTEMPT = """
 mount -t tmpfs tmpfs "$1"; cd "$1"; mkdir cgroups processes usr upper
@@ -45,17 +45,17 @@ unshare --cgroup true
 
 @functools.cache
 def why_not() -> str:
-    """Why no machine can boot here; "" where it can."""
+    """Return the reason why a machine cannot boot on this host, or "" if it can."""
     if os.geteuid() != 0:
         return "needs root, for namespaces and mounts"
     for package, programs in PROGRAMS.items():
         for program in programs:
             if shutil.which(program, path=ENVIRONMENT["PATH"]) is None:
-                return f"needs {program}, of Debian's package {package}"
+                return f"needs {program} from the Debian package {package}"
     name = f"kvnode-lab-{os.getpid()}-attempt"
     command = ["unshare", *OF_A_MACHINE, "sh", "-euc", _ATTEMPT, "sh", str(Path(__file__).parent), name]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=30)
     if done.returncode:
         last = (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
-        return f"needs namespaces, mounts and network devices of its own: {last}"
+        return f"needs permission to create namespaces, mounts and network devices: {last}"
     return ""

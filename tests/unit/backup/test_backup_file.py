@@ -1,4 +1,4 @@
-"""A backup's file is what was written, or is refused."""
+"""Tests that a backup file is either read back exactly or rejected."""
 
 from __future__ import annotations
 
@@ -20,14 +20,13 @@ PARTS = list(encoded(HEADER, CHUNKS))
 WHOLE = b"".join(PARTS)
 
 
-def test_file_as_it_was_written_is_read_back() -> None:
-    """With its counts."""
+def test_backup_file_round_trips() -> None:
     found = BackupFile(io.BytesIO(WHOLE))
     assert (found.header, list(found), found.keys, found.size_bytes) == (HEADER, CHUNKS, 2, len(WHOLE))
 
 
-def test_file_cut_anywhere_or_with_any_bit_flipped_is_refused() -> None:
-    """So is one whose records are whole, and missing, twice, or in another order."""
+def test_any_truncation_or_bit_flip_is_rejected() -> None:
+    """Intact records that are missing, duplicated or reordered are also detected."""
     cut = [WHOLE[:size] for size in range(len(WHOLE))]
     flipped = [(int.from_bytes(WHOLE) ^ 1 << bit).to_bytes(len(WHOLE)) for bit in range(8 * len(WHOLE))]
     mixed = [b"".join(PARTS[int(at)] for at in order) for order in ("013", "0113", "0213", "01233")]

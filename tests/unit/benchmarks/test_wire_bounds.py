@@ -1,4 +1,4 @@
-"""The transports' benchmark: what is made of measured figures."""
+"""Tests for how the transport benchmark compares its measurements with its bounds."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ from benchmarks.wire_bounds import BOUNDS, REFERENCE, SUBJECT, Bound, Limit, jud
 
 
 def figures(reference: list[float], subject: list[float]) -> dict[str, dict[str, list[float]]]:
-    """One figure, named "speed"."""
+    """Return the measurements of a single metric named "speed"."""
     return {"speed": {REFERENCE: reference, SUBJECT: subject}}
 
 
-def test_ratio_of_noisy_rounds_is_that_of_the_medians() -> None:
-    """One bad round on each side changes nothing."""
+def test_ratio_uses_medians_and_ignores_outliers() -> None:
     assert ratio(figures([10, 11, 500], [1, 88, 90]), "speed") == 8
 
 
@@ -22,8 +21,9 @@ def test_ratio_of_noisy_rounds_is_that_of_the_medians() -> None:
     [{}, figures([], []), figures([1], []), figures([], [1]), figures([0], [1])],
     ids=lambda found: str(found),
 )
-def test_ratio_without_both_sides_is_unknown(measured: dict[str, dict[str, list[float]]]) -> None:
-    """What was left out, or a reference of nothing, has no ratio, and is not an error."""
+def test_ratio_is_none_if_a_side_is_missing_or_the_reference_is_zero(
+    measured: dict[str, dict[str, list[float]]],
+) -> None:
     assert ratio(measured, "speed") is None
 
 
@@ -36,23 +36,21 @@ def test_ratio_without_both_sides_is_unknown(measured: dict[str, dict[str, list[
         (Bound("short", "speed", at_most=0.5), 0.51, False),
     ],
 )
-def test_bound_on_either_side_of_its_edge_is_judged(bound: Bound, measured: float, holds: bool) -> None:
-    """The edge itself is within."""
+def test_bounds_are_inclusive(bound: Bound, measured: float, holds: bool) -> None:
     (verdict,) = judge(figures([10], [measured * 10]), [bound])
     assert verdict.measured == pytest.approx(measured)
     assert verdict.holds is holds
 
 
-def test_limit_of_a_figure_looks_at_the_subject_alone() -> None:
-    """Growth has no reference; less than none is fine."""
+def test_absolute_limit_needs_no_reference() -> None:
+    """Negative growth is within the limit."""
     limit = Limit("growth", "speed", 4, "MiB")
     for grown, holds in ((-1.0, True), (4.0, True), (4.1, False)):
         (verdict,) = judge(figures([], [grown]), [limit])
         assert (verdict.measured, verdict.holds, verdict.asked) == (grown, holds, "≤ 4 MiB")
 
 
-def test_judgement_of_what_was_not_measured_is_open() -> None:
-    """A bound is neither met nor missed by a run that left its scenario out."""
+def test_bound_without_measurements_neither_holds_nor_fails() -> None:
     verdicts = judge({})
     assert len(verdicts) == len(BOUNDS)
     assert all(verdict.measured is None and verdict.holds is None for verdict in verdicts)

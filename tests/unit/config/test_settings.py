@@ -1,4 +1,4 @@
-"""Settings: layers, what is refused and in which words, and what is derived."""
+"""Tests for loading the configuration: precedence of sources, validation errors and derived values."""
 
 from __future__ import annotations
 
@@ -58,13 +58,11 @@ def extended(file: Path, more: str) -> Path:
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-def test_config_of_the_transport_takes_what_clients_take(file: Path, transport: str) -> None:
-    """Nodes and the SDK have the same names for what carries gRPC."""
+def test_node_accepts_the_same_transport_names_as_the_sdk(file: Path, transport: str) -> None:
     assert Config.load(file, {"node.transport": transport}, {}).node.transport == transport
 
 
-def test_config_from_a_file_alone_fills_in_defaults(file: Path) -> None:
-    """What the file does not say has its default; sizes may be text."""
+def test_settings_missing_from_the_file_get_defaults(file: Path) -> None:
     config = Config.load(file, {}, {})
     assert (config.node.name, config.node.advertise, config.node.data_dir) == (
         "n2",
@@ -77,8 +75,8 @@ def test_config_from_a_file_alone_fills_in_defaults(file: Path) -> None:
     assert config.failure_detection.heartbeat_interval_ms == 200
 
 
-def test_config_set_in_every_layer_takes_the_flag(file: Path) -> None:
-    """Default < file < environment < flag, each field by itself."""
+def test_flags_override_environment_which_overrides_the_file(file: Path) -> None:
+    """Precedence applies to each field separately, and the origin of each value is recorded."""
     environ = {"KVNODE_ELECTION__TIMEOUT_MS_MIN": "1000", "KVNODE_ELECTION__TIMEOUT_MS_MAX": "2000"}
     config, origins = Config.load_with_origins(file, {"election.timeout_ms_min": "1100"}, environ)
     assert (config.election.timeout_ms_min, config.election.timeout_ms_max) == (1100, 2000)
@@ -88,15 +86,13 @@ def test_config_set_in_every_layer_takes_the_flag(file: Path) -> None:
     assert origins.origin("gossip.fanout") == "default"
 
 
-def test_config_of_fault_injection_is_off_unless_it_is_told(file: Path) -> None:
-    """A server that can be broken by a call must have been asked for it."""
+def test_fault_injection_is_disabled_by_default(file: Path) -> None:
     assert Config.load(file, {}, {}).faults.enabled is False
     assert Config.load(file, {"faults.enabled": "true"}, {}).faults.enabled is True
     assert problems(file, {"faults.enabled": "perhaps"})[0].startswith("faults.enabled")
 
 
-def test_config_of_transactions_has_a_default_and_takes_every_layer(file: Path) -> None:
-    """One second until the decision is asked for, unless a file, the environment or a flag says otherwise."""
+def test_push_after_ms_can_be_set_from_every_source(file: Path) -> None:
     assert Config.load(file, {}, {}).transactions.push_after_ms == 1000
     extended(file, "[transactions]\npush_after_ms = 300\n")
     assert Config.load(file, {}, {}).transactions.push_after_ms == 300
@@ -105,65 +101,58 @@ def test_config_of_transactions_has_a_default_and_takes_every_layer(file: Path) 
     assert Config.load(file, {"transactions.push_after_ms": "500"}, environ).transactions.push_after_ms == 500
 
 
-def test_config_of_transactions_with_a_typo_names_what_was_meant(file: Path) -> None:
-    """As for every section."""
+def test_typo_in_the_transactions_section_gets_a_suggestion(file: Path) -> None:
     (problem,) = problems(extended(file, "[transactions]\npush_after = 300\n"))
     assert problem.startswith("transactions.push_after: unknown field")
     assert problem.endswith("did you mean push_after_ms?")
 
 
-def test_config_members_from_environment_and_flags_join_the_table(file: Path) -> None:
-    """A table is merged entry by entry."""
+def test_members_from_all_sources_are_merged(file: Path) -> None:
     environ = {"KVNODE_CLUSTER__MEMBERS__N4": "127.0.0.1:7404"}
     config = Config.load(file, {"cluster.members.n5": "127.0.0.1:7405"}, environ)
     assert list(config.cluster.members) == ["n1", "n2", "n3", "n4", "n5"]
 
 
-def test_config_with_a_misspelt_nested_field_names_its_path(file: Path) -> None:
-    """A typo is an error with the path, the place, and the name that was probably meant."""
+def test_misspelled_field_error_has_path_source_and_suggestion(file: Path) -> None:
     (problem,) = problems(extended(file, "[failure_detection]\nheartbeat_intervall_ms = 5\n"))
     assert problem.startswith("failure_detection.heartbeat_intervall_ms: unknown field")
     assert str(file) in problem
     assert problem.endswith("did you mean heartbeat_interval_ms?")
 
 
-def test_config_with_a_field_in_the_wrong_section_says_where_it_belongs(file: Path) -> None:
-    """A field of another section is pointed to its home."""
+def test_field_in_the_wrong_section_error_names_the_right_section(file: Path) -> None:
     (problem,) = problems(extended(file, "[gossip]\nheartbeat_interval_ms = 5\n"))
     assert problem.endswith("heartbeat_interval_ms belongs to [failure_detection]")
 
 
-def test_config_with_a_misspelt_section_names_it(file: Path) -> None:
-    """A whole table that nobody reads is an error, too."""
+def test_misspelled_section_is_rejected(file: Path) -> None:
     (problem,) = problems(extended(file, "[gosip]\nfanout = 2\n"))
     assert problem == f"gosip: unknown section (from {file}); did you mean gossip?"
 
 
-def test_config_with_a_misspelt_variable_names_it(file: Path) -> None:
-    """The environment is checked as strictly as the file; other programs' variables are none of ours."""
+def test_misspelled_environment_variable_is_rejected(file: Path) -> None:
+    """Variables that do not look like kvnode settings are ignored."""
     assert problems(file, environ={"KVNODE_GOSIP__FANOUT": "2"})[0].startswith("gosip: unknown section")
     assert problems(file, environ={"KVNODE_GOSSIP__FANUOT": "2"})[0].endswith("did you mean fanout?")
     Config.load(file, {}, {"GOSIP__FANOUT": "2", "KVNODE_SOMETHING": "else"})
 
 
 @pytest.mark.parametrize(
-    ("name", "meant"),
+    ("name", "suggestion"),
     [
         ("KVNODE_LOG_LEVEL", "KVNODE_LOG__LEVEL"),
         ("KVNODE_ELECTION_TIMEOUT_MS_MI", "KVNODE_ELECTION__TIMEOUT_MS_MIN"),
     ],
 )
-def test_config_with_one_underscore_where_two_belong_names_the_right_variable(
-    file: Path, name: str, meant: str
-) -> None:
-    """It would set nothing, and nobody would know."""
+def test_variable_with_a_single_underscore_gets_a_suggestion(file: Path, name: str, suggestion: str) -> None:
+    """Without the error, the variable would be silently ignored."""
     (problem,) = problems(file, environ={name: "1"})
     assert problem.startswith(f"{name}: unknown variable;")
-    assert problem.endswith(f"did you mean {meant}?")
+    assert problem.endswith(f"did you mean {suggestion}?")
 
 
-def test_config_with_a_variable_for_a_whole_section_says_what_to_write(file: Path) -> None:
-    """JSON for all of it is possible, and rarely what was meant."""
+def test_variable_for_a_whole_section_must_be_json(file: Path) -> None:
+    """Any other value is probably a mistake, so the error shows how to name a single field."""
     assert problems(file, environ={"KVNODE_LOG": "debug"}) == (
         "KVNODE_LOG: [log] is a section, not a setting; write KVNODE_LOG__FIELD",
     )
@@ -171,30 +160,27 @@ def test_config_with_a_variable_for_a_whole_section_says_what_to_write(file: Pat
 
 
 @pytest.mark.parametrize("service", ["KVNODE", "KVNODE_LOG", "KVNODE_NODE", "KVNODE__LOG"])
-def test_config_in_a_pod_beside_services_called_like_it_ignores_their_variables(
-    file: Path, service: str
-) -> None:
-    """Kubernetes sets them in every container; no setting has such a name."""
+def test_kubernetes_service_variables_are_ignored(file: Path, service: str) -> None:
+    """Kubernetes sets these variables in every container, and none of them collides with a setting."""
     url = "tcp://10.0.0.9:7401"
     names = ("PORT", "PORT_7401_TCP", "PORT_7401_TCP_PROTO", "PORT_7401_TCP_PORT", "PORT_7401_TCP_ADDR")
-    ours = {
+    variables = {
         f"{service}_{name}": url
         for name in (*names, "SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_LOG", "SERVICE_PORT_NODE")
     }
-    assert Config.load(file, {}, ours) == Config.load(file, {}, {})
+    assert Config.load(file, {}, variables) == Config.load(file, {}, {})
     settings = [f"{section}_{field}" for section, fields in Config.load(file, {}, {}) for field, _ in fields]
     assert not [setting for setting in settings if _KUBERNETES_VARIABLE.fullmatch(setting.upper())]
 
 
-def test_config_file_with_a_byte_order_mark_is_read(file: Path) -> None:
-    """Editors on Windows put one in front."""
+def test_file_with_a_byte_order_mark_is_accepted(file: Path) -> None:
+    """Editors on Windows often write a byte order mark."""
     without = Config.load(file, {}, {})
     file.write_bytes(b"\xef\xbb\xbf" + file.read_bytes())
     assert Config.load(file, {}, {}) == without
 
 
-def test_config_with_a_misspelt_flag_names_it(file: Path) -> None:
-    """Flags are checked as strictly as the file."""
+def test_misspelled_flag_is_rejected(file: Path) -> None:
     (problem,) = problems(file, {"storage.quota_byte": "1"})
     assert (
         problem
@@ -202,8 +188,7 @@ def test_config_with_a_misspelt_flag_names_it(file: Path) -> None:
     )
 
 
-def test_config_with_several_mistakes_lists_them_all(file: Path) -> None:
-    """One run shows all mistakes."""
+def test_all_errors_are_reported_at_once(file: Path) -> None:
     found = problems(file, {"cluster.shards": "many", "log.level": "loud", "tracing.sample_ratio": "2"})
     assert [problem.partition(":")[0] for problem in found] == [
         "cluster.shards",
@@ -212,8 +197,7 @@ def test_config_with_several_mistakes_lists_them_all(file: Path) -> None:
     ]
 
 
-def test_config_without_required_fields_says_how_to_set_them() -> None:
-    """Nothing given: every required field is named, with all ways to set it."""
+def test_missing_required_field_error_says_how_to_set_it() -> None:
     with pytest.raises(ConfigError) as caught:
         Config.load(None, {}, {})
     assert [problem.partition(":")[0] for problem in caught.value.problems] == [
@@ -248,8 +232,9 @@ def test_config_without_required_fields_says_how_to_set_them() -> None:
         ({"storage.store_size_bytes_max": "1MiB"}, "storage.store_size_bytes_max"),
     ],
 )
-def test_config_with_contradictions_names_the_field(file: Path, flags: dict[str, str], path: str) -> None:
-    """Settings that are fine alone and wrong together are refused, by the field to change."""
+def test_conflicting_settings_error_names_the_field_to_change(
+    file: Path, flags: dict[str, str], path: str
+) -> None:
     assert problems(file, flags)[0].startswith(f"{path}: ")
 
 
@@ -278,28 +263,26 @@ def test_config_with_contradictions_names_the_field(file: Path, flags: dict[str,
         ("election.timeout_ms_min.x", "5"),
     ],
 )
-def test_config_with_a_bad_value_names_its_path(file: Path, setting: str, value: str) -> None:
-    """Each field refuses what it cannot mean."""
+def test_invalid_value_error_names_the_setting(file: Path, setting: str, value: str) -> None:
     assert problems(file, {setting: value})[0].partition(":")[0] in (setting, setting.rpartition(".")[0])
 
 
-def test_config_with_a_truth_for_a_number_is_refused(file: Path) -> None:
-    """`shards = true` is a mistake, though Python would take it for 1."""
+def test_boolean_is_rejected_for_a_numeric_setting(file: Path) -> None:
+    """Python would otherwise treat `true` as 1."""
     (problem,) = problems(extended(file, "[replication]\nentries_retained = true\n"))
     assert problem.startswith("replication.entries_retained: must be a number or a string, not True")
 
 
 @pytest.mark.parametrize("text", ["[node", "name = 1", "\xff"])
-def test_config_from_an_unreadable_file_says_which(tmp_path: Path, text: str) -> None:
-    """Broken TOML, settings outside of sections and other encodings are errors of the file."""
+def test_unreadable_file_error_names_the_file(tmp_path: Path, text: str) -> None:
+    """The cases are invalid TOML, a setting outside any section, a wrong encoding and a missing file."""
     path = tmp_path / "broken.toml"
     path.write_bytes(text.encode("latin-1"))
     assert str(path) in problems(path)[0]
     assert "cannot be read" in problems(tmp_path / "absent.toml")[0]
 
 
-def test_config_dumped_as_toml_loads_as_the_same() -> None:
-    """A dump is a complete configuration file, whatever characters its texts hold."""
+def test_toml_dump_round_trips() -> None:
     config = Config.load(
         None, {"tracing.file": 'a "b"\\c\n', "cluster.members.n1": "127.0.0.1:7401"}, {}, "local"
     )
@@ -307,28 +290,26 @@ def test_config_dumped_as_toml_loads_as_the_same() -> None:
     assert again == config
 
 
-def test_config_of_a_node_alone_lists_itself() -> None:
-    """Without members a node is a cluster of its own."""
+def test_members_default_to_the_node_itself() -> None:
     config = Config.load(None, {}, {}, "local")
     assert config.cluster.members == {"n1": "127.0.0.1:7401"}
 
 
-def test_config_may_wish_for_more_copies_than_there_are_members(file: Path) -> None:
-    """They come with more nodes: the configuration needs no change then."""
+def test_replication_factor_may_exceed_the_member_count(file: Path) -> None:
+    """Nodes can then be added later without a change to the configuration."""
     assert Config.load(None, {"cluster.replication_factor": "3"}, {}, "local").cluster.replication_factor == 3
     found = Config.load(file, {"cluster.replication_factor": "5"}, {})
     assert found.cluster.replication_factor == 5 > len(found.cluster.members)
 
 
-def test_config_once_made_cannot_be_changed() -> None:
-    """A configuration may be shared between threads."""
+def test_config_is_immutable() -> None:
+    """Threads share the configuration without a lock."""
     config = Config.load(None, {}, {}, "local")
     with pytest.raises(ValidationError):
         config.election.timeout_ms_min = 1  # type: ignore[misc]
 
 
-def test_config_randomized_over_many_seeds_is_always_valid() -> None:
-    """Every draw satisfies every rule, the same seed draws the same, and draws differ."""
+def test_randomized_config_is_valid_deterministic_and_varied() -> None:
     node = Node(name="n1", data_dir=Path("d"))
     cluster = Cluster(id="c", members=MEMBERS)
     drawn = [Config.randomized(random.Random(seed), node=node, cluster=cluster) for seed in range(200)]
@@ -336,8 +317,7 @@ def test_config_randomized_over_many_seeds_is_always_valid() -> None:
     assert len({config.election.timeout_ms_min for config in drawn}) > 10
 
 
-def test_every_setting_says_what_it_means() -> None:
-    """The trade-off stands beside each field."""
+def test_every_setting_has_a_docstring() -> None:
     undocumented = []
     for section, field in Config.model_fields.items():
         assert field.annotation is not None
@@ -345,14 +325,14 @@ def test_every_setting_says_what_it_means() -> None:
         assert isinstance(definition, ast.ClassDef)
         for setting, text in itertools.pairwise([*definition.body, ast.Pass()]):
             if isinstance(setting, ast.AnnAssign):
-                said = text.value if isinstance(text, ast.Expr) else None
-                if not (isinstance(said, ast.Constant) and isinstance(said.value, str)):
+                docstring = text.value if isinstance(text, ast.Expr) else None
+                if not (isinstance(docstring, ast.Constant) and isinstance(docstring.value, str)):
                     undocumented.append(f"{section}.{ast.unparse(setting.target)}")
     assert undocumented == []
 
 
-def test_split_settings_among_other_arguments_takes_only_settings() -> None:
-    """Both spellings of a flag are taken, dashes too; values may begin with a dash; the rest is left alone."""
+def test_split_settings_extracts_only_setting_flags() -> None:
+    """Both `--a.b value` and `--a.b=value` work. Names may contain dashes, and values may start with one."""
     arguments = [
         "run",
         "--config",
@@ -371,18 +351,14 @@ def test_split_settings_among_other_arguments_takes_only_settings() -> None:
         split_settings(["run", "--log.level"])
 
 
-def test_config_check_command_says_ok_or_why_not(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Exit code 0 and a line, or 1 and every problem on standard error."""
+def test_config_check_prints_a_summary_or_the_errors(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "check", "--settings-only", "--config", str(file)]) == 0
     assert capsys.readouterr().out == "ok: node n2 of cluster example, 3 members, 8 shards\n"
     assert main(["config", "check", "--config", str(file), "--log.level", "loud"]) == 1
     assert capsys.readouterr().err.startswith("kvnode: log.level: input should be 'debug'")
 
 
-def test_config_dump_command_says_where_each_value_came_from(
-    file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """The dump is TOML with origins as comments, or JSON with origins beside."""
+def test_config_dump_shows_the_origin_of_each_value(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "dump", "--config", str(file), "--log.level=debug"]) == 0
     text = capsys.readouterr().out
     assert 'level = "debug"  # flag --log.level\n' in text
@@ -395,17 +371,17 @@ def test_config_dump_command_says_where_each_value_came_from(
 
 
 def credentials(directory: Path, **texts: str) -> dict[str, str]:
-    """An environment in which systemd has put credentials; "__" stands for the name's dot."""
+    """Write systemd credentials and return the environment that points to them.
+
+    In the name of a credential, "__" stands for a dot.
+    """
     directory.mkdir(exist_ok=True)
     for name, text in texts.items():
         (directory / name.replace("__", ".")).write_text(text)
     return {"CREDENTIALS_DIRECTORY": str(directory)}
 
 
-def test_credential_named_as_a_setting_sets_it_between_file_and_environment(
-    file: Path, tmp_path: Path
-) -> None:
-    """A secret need not stand in the file; what is said for one start still wins."""
+def test_credential_overrides_the_file_but_not_the_environment(file: Path, tmp_path: Path) -> None:
     environ = credentials(
         tmp_path / "c", tracing__otlp_headers="authorization=Bearer 1\n", election__timeout_ms_min="950"
     )
@@ -419,8 +395,8 @@ def test_credential_named_as_a_setting_sets_it_between_file_and_environment(
     )
 
 
-def test_credential_of_somebody_else_is_none_of_ours(file: Path, tmp_path: Path) -> None:
-    """Names without a dot: keys for other programs of the unit. One with a dot that is not a setting is a mistake, and said."""
+def test_credential_without_a_dot_in_its_name_is_ignored(file: Path, tmp_path: Path) -> None:
+    """Such a credential belongs to another program of the unit. An unknown name with a dot is an error."""
     environ = credentials(tmp_path / "c", tlskey="\0\1")
     assert Config.load(file, {}, environ).node.name == "n2"
     found = problems(file, environ=credentials(tmp_path / "c", tracing__otlp_header="x"))
@@ -430,18 +406,19 @@ def test_credential_of_somebody_else_is_none_of_ours(file: Path, tmp_path: Path)
     )
 
 
-def test_check_without_credentials_does_not_look_at_them(
+def test_config_check_without_credentials_does_not_read_them(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What systemd runs beside a node, as for a reload, may know where they are and not read them."""
+    """The check that systemd runs for a reload may know the credentials' path but be unable to read them."""
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path / "not to be read"))
     assert main(["config", "check", "--config", str(file)]) == 1
     assert "the credential cannot be read" in capsys.readouterr().err
     assert main(["config", "check", "--settings-only", "--without-credentials", "--config", str(file)]) == 0
 
 
-def test_secret_is_never_shown(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Not by a dump in either format, not in a mistake's message, not in a model's text."""
+def test_secret_appears_in_no_dump_error_or_repr(
+    file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     extended(file, '[tracing]\notlp_headers = "authorization=Bearer hunter2"\n')
     for output in ("toml", "json"):
         assert main(["config", "dump", "--config", str(file), "-o", output]) == 0
@@ -456,7 +433,7 @@ def test_secret_is_never_shown(file: Path, tmp_path: Path, capsys: pytest.Captur
 
 
 def test_dump_with_a_secret_can_be_loaded_again(file: Path, tmp_path: Path) -> None:
-    """The secret is left out of it, as a comment; all else comes back."""
+    """The dump has a comment in place of the secret and keeps all other values."""
     extended(file, '[tracing]\notlp_headers = "authorization=Bearer hunter2"\nslow_ms = 5\n')
     dumped = tmp_path / "dumped.toml"
     dumped.write_text(Config.load(file, {}, {}).to_toml())

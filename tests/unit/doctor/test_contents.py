@@ -1,4 +1,4 @@
-"""What is in a data directory: the doctor says what a start would say, and writes nothing."""
+"""Tests that the doctor reports the same data directory errors as a node start, and writes nothing."""
 
 from __future__ import annotations
 
@@ -30,37 +30,41 @@ from tests.support.doctor_subjects import (
 )
 
 ENTRIES = [EntryRecord(3, index, 1, 1, b"x" * 100) for index in range(1, 40)]
-FINE = [("data format", Severity.OK), ("identity", Severity.OK), ("log", Severity.OK), ("store", Severity.OK)]
+ALL_OK = [
+    ("data format", Severity.OK),
+    ("identity", Severity.OK),
+    ("log", Severity.OK),
+    ("store", Severity.OK),
+]
 
 
 def flip(path: Path, offset: int) -> None:
-    """Damage a byte."""
+    """Corrupt the byte at `offset` by inverting its bits."""
     data = bytearray(path.read_bytes())
     data[offset] ^= 0xFF
     path.write_bytes(data)
 
 
-def test_contents_of_a_stopped_node_are_whole_and_untouched(tmp_path: Path) -> None:
-    """Format, identity, log and store; not a byte and not a time changes, and no file is made."""
+def test_intact_data_dir_passes_and_is_not_modified(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == FINE
+    assert severities(found) == ALL_OK
     assert found[1].found == "node n1 of cluster orders, incarnation 1"
     assert found[2].found.startswith("40 records in ")
     assert state_of(tmp_path) == before
 
 
-def test_contents_of_a_node_that_runs_are_not_read(tmp_path: Path) -> None:
-    """Only the format: the rest changes meanwhile."""
+def test_only_the_format_is_checked_while_the_node_runs(tmp_path: Path) -> None:
+    """A running node changes its WAL and store while the doctor would read them."""
     stopped_node(tmp_path, ENTRIES)
     flip(tmp_path / "log-0000000000000001", 600)
     found = check_contents(make_subject(tmp_path), is_running=True)
     assert severities(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
 
 
-def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: Path) -> None:
-    """What it writes and cuts would look like damage."""
+def test_wal_check_is_skipped_if_the_node_starts_during_it(tmp_path: Path) -> None:
+    """The node's appends and truncations would look like corruption."""
     stopped_node(tmp_path, ENTRIES)
     flip(tmp_path / "log-0000000000000001", 600)
     started: list[int] = []
@@ -80,8 +84,7 @@ def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: P
     ]
 
 
-def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
-    """A directory made by hand, and none at all."""
+def test_empty_or_missing_data_dir_is_not_a_problem(tmp_path: Path) -> None:
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert [finding.found for finding in found] == [
         "1: no FORMAT yet; the next start writes it",
@@ -93,8 +96,7 @@ def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -> None:
-    """What was found, what this release reads, which one to install."""
+def test_newer_data_format_is_a_problem_and_stops_the_check(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "FORMAT").write_text("kvnode data format 9\nwritten by kvnode 9.9.9\n")
     (found,) = check_contents(make_subject(tmp_path), is_running=False)
@@ -104,76 +106,76 @@ def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(
-    ("identity", "words"),
+    ("identity", "message"),
     [
         (Identity("play", "n1", "uid", 1, 8), "is of cluster play, the configuration says orders"),
         (Identity("orders", "n2", "uid", 1, 8), "is of node n2, the configuration says n1"),
         (Identity("orders", "n1", "uid", 1, 16), "is of number of shards 16, the configuration says 8"),
     ],
 )
-def test_contents_of_somebody_else_are_a_problem(tmp_path: Path, identity: Identity, words: str) -> None:
-    """The words of a start, the advice apart."""
+def test_data_dir_with_another_identity_is_a_problem(
+    tmp_path: Path, identity: Identity, message: str
+) -> None:
     stopped_node(tmp_path, ENTRIES, identity)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == [FINE[0], ("identity", Severity.PROBLEM), *FINE[2:]]
-    assert words in found[1].found
+    assert severities(found) == [ALL_OK[0], ("identity", Severity.PROBLEM), *ALL_OK[2:]]
+    assert message in found[1].found
     assert found[1].advice.startswith("Use another data directory")
 
 
-def test_contents_of_a_node_that_no_cluster_has_taken_in_are_fine_and_its_membership_is_judged(
+def test_node_that_has_not_joined_yet_gets_a_membership_check(
     tmp_path: Path,
 ) -> None:
-    """It was started, waits or waited, and has nothing but its id: for the cluster that is an empty directory."""
+    """Its data directory holds only an id, so the cluster treats the node as empty."""
     stopped_node(tmp_path, identity=Identity("orders", "", "uid", 0, 8))
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == FINE
+    assert severities(found) == ALL_OK
     assert found[1].found == "node n1, which has not joined cluster orders yet"
-    strangers = ProbeResult("orders", "n2", "1", {"n2": MEMBERS["n2"]}, 8, 1.0, 0.0, 0.0)
+    other_members = ProbeResult("orders", "n2", "1", {"n2": MEMBERS["n2"]}, 8, 1.0, 0.0, 0.0)
     for path in (tmp_path, tmp_path / "none"):
-        *_, last = check_contents(make_subject(path), is_running=False, cluster=strangers)
+        *_, last = check_contents(make_subject(path), is_running=False, cluster=other_members)
         assert (last.name, last.severity) == ("membership", Severity.PROBLEM)
         assert last.advice.endswith("kvctl node add n1=10.0.0.1:7401")
 
 
-def test_contents_of_a_member_that_would_not_find_its_cluster_again_are_warned_about(tmp_path: Path) -> None:
-    """The map in its data directory has others, and its configuration nobody."""
+def test_member_without_seed_addresses_gets_a_warning(tmp_path: Path) -> None:
+    """The stored cluster map has other members, but the configuration lists none of them."""
     stored = NodeRecord(MAP_RECORD, founded(make_config()).SerializeToString())
     stopped_node(tmp_path, [stored])
-    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
-    subject = replace(make_subject(tmp_path), config=alone(make_config(tmp_path)))
-    assert severities(check_contents(subject, is_running=False)) == [*FINE, ("membership", Severity.WARNING)]
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == ALL_OK
+    target = replace(make_subject(tmp_path), config=alone(make_config(tmp_path)))
+    assert severities(check_contents(target, is_running=False)) == [*ALL_OK, ("membership", Severity.WARNING)]
 
 
-def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> None:
-    """What a start would refuse, without a start."""
+def test_corrupt_wal_is_reported_with_segment_and_offset(tmp_path: Path) -> None:
     stopped_node(tmp_path, [ENTRIES[0]])
     segment = tmp_path / "log-0000000000000001"
     flip(segment, 600)
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == [FINE[0], ("log", Severity.PROBLEM)]
+    assert severities(found) == [ALL_OK[0], ("log", Severity.PROBLEM)]
     assert "WAL segment log-0000000000000001 is corrupt at byte 512" in found[1].found
     assert "restore the whole data directory" in found[1].advice
     assert state_of(tmp_path) == before
 
 
-def test_log_with_a_torn_tail_is_fine_and_stays_torn(tmp_path: Path) -> None:
-    """A start cuts it; the doctor does not."""
+def test_torn_wal_tail_passes_and_is_not_truncated(tmp_path: Path) -> None:
+    """Only a starting node truncates a torn tail."""
     stopped_node(tmp_path, [ENTRIES[0]])
     segment = tmp_path / "log-0000000000000001"
     data = segment.read_bytes()
     end = -(-len(data.rstrip(b"\0")) // 512) * 512
     segment.write_bytes(data[:end] + b"kvL1" + bytes(len(data) - end - 4))
     before = state_of(tmp_path)
-    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == ALL_OK
     assert state_of(tmp_path) == before
 
 
-def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
-    """A store from an older copy than the log: entries between are missing."""
+def test_gap_between_store_and_wal_is_a_problem(tmp_path: Path) -> None:
+    """Such a gap appears when the store is restored from an older copy than the WAL."""
     stopped_node(tmp_path, ENTRIES[10:])
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
+    assert severities(found) == [*ALL_OK[:3], ("store", Severity.PROBLEM)]
     assert found[3].found.endswith(
         "the store ends at index 0, the log begins at 11: entries between are missing"
     )
@@ -181,20 +183,18 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     store = LmdbStore(tmp_path / "store", 1024**3)
     store.commit({3: [(META, struct.pack("<QQQQQQQ", 10, 1, 0, 0, 0, 0, 0))]})
     store.close()
-    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == FINE
+    assert severities(check_contents(make_subject(tmp_path), is_running=False)) == ALL_OK
 
 
-def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
-    """LMDB's file is none."""
+def test_corrupt_store_is_a_problem(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "store" / "data.mdb").write_bytes(b"nonsense" * 2048)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert severities(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
+    assert severities(found) == [*ALL_OK[:3], ("store", Severity.PROBLEM)]
     assert f"the store in {tmp_path}/store is corrupt" in found[3].found
 
 
-def test_log_that_takes_long_is_read_in_part(tmp_path: Path) -> None:
-    """What was read is judged, and that it is not all is said."""
+def test_wal_check_stops_at_its_time_limit_and_reports_that(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     times = iter([0.0] + [data_dir.READ_MAX + 1] * 99)
     found = check_contents(make_subject(tmp_path), False, clock=lambda: next(times))
@@ -202,8 +202,7 @@ def test_log_that_takes_long_is_read_in_part(tmp_path: Path) -> None:
     assert "the rest was not read within the time limit" in found[-1].found
 
 
-def test_disk_that_only_reads_implements_the_port_and_changes_nothing(tmp_path: Path) -> None:
-    """Every method of the port that changes something does nothing."""
+def test_read_only_disk_ignores_all_writes(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     before = state_of(tmp_path)
     disk: Disk = ReadOnlyDisk(tmp_path)

@@ -1,4 +1,4 @@
-"""What the kernel says of its clock, and what that means."""
+"""Tests for the doctor's check of the kernel's clock synchronization."""
 
 from __future__ import annotations
 
@@ -19,15 +19,13 @@ from kvnode.doctor.kernel_clock import (
     ("state", "status", "synchronised"),
     [(0, 0x2001, True), (0, 0x2041, False), (5, 0x0040, False), (5, 0x0001, False), (1, 0x0011, True)],
 )
-def test_clock_by_the_kernels_words_is_synchronised_or_not(
-    state: int, status: int, synchronised: bool
-) -> None:
-    """TIME_ERROR and STA_UNSYNC say no; an announced leap second (state 1, STA_INS) does not."""
+def test_adjtimex_state_is_decoded(state: int, status: int, synchronised: bool) -> None:
+    """TIME_ERROR and STA_UNSYNC mean unsynchronized. A pending leap second (state 1, STA_INS) does not."""
     assert decode(state, status, 1500) == KernelClock(synchronised, 1.5)
 
 
 @pytest.mark.parametrize(
-    ("clock", "severity", "words"),
+    ("clock", "severity", "message"),
     [
         (KernelClock(True, 12.0), Severity.OK, "synchronised, with an error of at most 12 ms"),
         (
@@ -38,14 +36,15 @@ def test_clock_by_the_kernels_words_is_synchronised_or_not(
         (KernelClock(False, 16_000.0), Severity.WARNING, "not synchronised by a time service"),
     ],
 )
-def test_clock_by_its_error_is_judged(clock: KernelClock, severity: Severity, words: str) -> None:
-    """A clock that nobody keeps, or not well enough, is warned about."""
+def test_unsynchronized_or_imprecise_clock_gets_a_warning(
+    clock: KernelClock, severity: Severity, message: str
+) -> None:
     finding = judge_kernel_clock(clock, 500)
-    assert (finding.severity, words in finding.found) == (severity, True)
+    assert (finding.severity, message in finding.found) == (severity, True)
 
 
-def test_clock_of_this_host_can_be_read_or_says_why_not() -> None:
-    """The structure fits the kernel's: the values are possible ones."""
+def test_real_kernel_clock_can_be_read() -> None:
+    """Plausible values show that the structure's layout matches the kernel's."""
     try:
         clock = read_kernel_clock()
     except OSError as error:
@@ -54,8 +53,8 @@ def test_clock_of_this_host_can_be_read_or_says_why_not() -> None:
     assert len(check_kernel_clock(500)) == 1
 
 
-def test_clock_that_may_not_be_asked_for_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A container may forbid the call."""
+def test_check_is_skipped_if_adjtimex_is_forbidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Containers may forbid the system call."""
 
     def forbid() -> KernelClock:
         raise PermissionError(1, "Operation not permitted")

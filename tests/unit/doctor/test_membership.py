@@ -1,4 +1,4 @@
-"""This node and the cluster that runs: whom it knows, and whom this node would ask."""
+"""Tests for the doctor's comparison of a node's configuration with the running cluster's membership."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ OTHERS = {name: address for name, address in MEMBERS.items() if name != "n1"}
         (CLUSTER, "n1 is a member with another data directory", "kvctl node replace n1"),
     ],
 )
-def test_empty_node_that_would_wait_is_a_problem_with_the_command_that_helps(
+def test_empty_node_that_cannot_join_is_a_problem_with_a_fix(
     cluster: ProbeResult, found: str, advice: str
 ) -> None:
-    """It is no member, or its disk was lost, or is not mounted."""
+    """Either the node is not a member, or its disk is lost or not mounted."""
     (finding,) = judge_newcomer(make_config(), cluster)
     assert finding.severity == Severity.PROBLEM
     assert finding.found.startswith(found)
@@ -42,13 +42,12 @@ def test_empty_node_that_would_wait_is_a_problem_with_the_command_that_helps(
 
 
 @pytest.mark.parametrize("cluster", [None, CLUSTER._replace(invited=frozenset({"n1"}))])
-def test_empty_node_that_founds_a_cluster_or_is_invited_is_fine(cluster: ProbeResult | None) -> None:
-    """It comes as soon as it is started."""
+def test_empty_node_that_bootstraps_or_is_invited_passes(cluster: ProbeResult | None) -> None:
     assert judge_newcomer(make_config(), cluster) == []
 
 
-def test_member_whose_configuration_names_nobody_else_is_warned_of_a_second_cluster() -> None:
-    """The advice has the lines that are missing. One other is enough, and so is being alone."""
+def test_member_that_lists_no_peers_gets_a_warning() -> None:
+    """With an empty disk, it would bootstrap a second cluster. Listing some of the peers is enough."""
     (finding,) = judge_way_back(alone(make_config()), MEMBERS)
     assert finding.severity == Severity.WARNING
     assert "cluster.members names only n1, but the cluster also has n2, n3" in finding.found
@@ -57,23 +56,23 @@ def test_member_whose_configuration_names_nobody_else_is_warned_of_a_second_clus
     assert judge_way_back(alone(make_config()), {"n1": MEMBERS["n1"]}) == []
 
 
-def test_node_that_runs_is_judged_by_what_it_says_itself(tmp_path: Path) -> None:
-    """That it waits, or whom its cluster has. Whoever else is at its port says nothing of this node."""
-    subject = make_subject(tmp_path, pid=17)
+def test_running_node_is_checked_against_its_own_response(tmp_path: Path) -> None:
+    """A response from any other process on the node's port is ignored."""
+    target = make_subject(tmp_path, pid=17)
     new = ProbeFailure("serves nothing yet", is_new=True)
-    stopped = replace(subject, pid=0)
-    lonely = replace(subject, config=alone(subject.config))
-    strangers = CLUSTER._replace(members=OTHERS)
+    stopped = replace(target, pid=0)
+    without_peers = replace(target, config=alone(target.config))
+    other_members = CLUSTER._replace(members=OTHERS)
     own = CLUSTER._replace(name="n1")
-    assert severities(check_running(subject, new, strangers)) == [("membership", Severity.PROBLEM)]
-    assert severities(check_running(lonely, own, None)) == [("membership", Severity.WARNING)]
-    assert check_running(subject, own, CLUSTER) == []
-    assert check_running(stopped, new, strangers) == []
-    assert check_running(lonely, own._replace(cluster_id="play"), None) == []
+    assert severities(check_running(target, new, other_members)) == [("membership", Severity.PROBLEM)]
+    assert severities(check_running(without_peers, own, None)) == [("membership", Severity.WARNING)]
+    assert check_running(target, own, CLUSTER) == []
+    assert check_running(stopped, new, other_members) == []
+    assert check_running(without_peers, own._replace(cluster_id="play"), None) == []
 
 
-def test_members_in_a_data_directory_have_the_names_of_their_configurations() -> None:
-    """A node whose disk was replaced is one node still."""
+def test_member_names_are_reported_without_the_replacement_suffix() -> None:
+    """A node whose disk was replaced keeps the name in its configuration."""
     cluster_map = founded(make_config())
     cluster_map.members[2].name = "n3~2"
     assert members_of(cluster_map) == MEMBERS
@@ -87,7 +86,7 @@ def test_members_in_a_data_directory_have_the_names_of_their_configurations() ->
 def test_an_address_that_differs_from_the_cluster_map_is_reported(
     tmp_path: Path, own: ProbeResult | ProbeFailure, name: str
 ) -> None:
-    """That holds for the node's own address and for a peer's, whether the node runs or not."""
+    """The check covers the node's own address and its peers', whether or not the node is running."""
     cluster = CLUSTER._replace(members={**MEMBERS, name: "10.0.0.9:7401"})
     [finding] = check_running(make_subject(tmp_path), own, cluster)
     assert finding.severity == Severity.WARNING
@@ -97,8 +96,8 @@ def test_an_address_that_differs_from_the_cluster_map_is_reported(
     )
 
 
-def test_a_node_that_cannot_be_called_is_a_problem() -> None:
-    """The peers know it. A node of another cluster has no say."""
+def test_node_that_peers_cannot_reach_is_a_problem() -> None:
+    """Reports from nodes of another cluster are ignored."""
     answer = CLUSTER._replace(unreachable=(("n1", "10.0.0.1:7401"),))
     answers = {"n2": answer, "n3": answer._replace(name="n3", cluster_id="play")}
     [finding] = judge_reachability(make_config(), answers)

@@ -1,4 +1,4 @@
-"""What the peers' answers mean."""
+"""Tests for the findings that the doctor derives from probing the peers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from tests.support.doctor_subjects import MEMBERS, make_config
 
 GROWN = {"n1": MEMBERS["n1"], "n2": MEMBERS["n2"], "n4": "10.0.0.4:7401"}
-"""Members have come and gone since the configuration was written."""
+"""The members after a membership change that the configuration does not reflect."""
 GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 
 
@@ -60,10 +60,9 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
         ),
     ],
 )
-def test_peer_by_its_answer_is_judged(
+def test_probe_result_determines_severity_and_advice(
     answer: ProbeResult | ProbeFailure, severity: Severity, found: str, advice: str
 ) -> None:
-    """Who is there, what differs, and what to do."""
     finding = judge_peer(make_config(), "n2", answer)
     assert (finding.name, finding.severity) == ("peer n2", severity)
     assert "10.0.0.2:7401: " in finding.found
@@ -84,10 +83,10 @@ def test_peer_by_its_answer_is_judged(
         (0.700, 1.000, Severity.OK),
     ],
 )
-def test_clocks_of_peers_by_their_distance_are_judged(
+def test_peer_clock_offset_is_compared_with_the_maximum_skew(
     ahead: float, round_trip: float, severity: Severity
 ) -> None:
-    """Against clock.skew_ms_max; what the round trip leaves open is not proof."""
+    """The part of the offset that the round trip could explain does not count."""
     finding = judge_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
     assert finding.severity == severity
     assert f"n2 {ahead * 1000:+.0f} ms (±{round_trip * 500 + 1:.0f}), n3 +10 ms (±2)" in finding.found
@@ -96,8 +95,8 @@ def test_clocks_of_peers_by_their_distance_are_judged(
 @pytest.mark.parametrize(
     "answer", [ProbeFailure("no connection within 2 s"), ProbeFailure("refuses", is_refused=True)]
 )
-def test_node_that_is_no_member_any_more_is_nobodys_problem(answer: ProbeFailure) -> None:
-    """It may stay on the list. Where nobody tells who is a member, it may be one."""
+def test_unreachable_former_member_is_skipped(answer: ProbeFailure) -> None:
+    """It may stay in the configuration. If no peer reports the membership, it counts as a member."""
     config = make_config()
     findings = {
         finding.name: finding
@@ -108,18 +107,15 @@ def test_node_that_is_no_member_any_more_is_nobodys_problem(answer: ProbeFailure
     assert judge_peers(config, {"n3": answer})[0] == judge_peer(config, "n3", answer)
 
 
-def test_clocks_of_strangers_are_not_compared() -> None:
-    """What another cluster's node has for a clock says nothing of this one."""
+def test_clocks_of_unexpected_nodes_are_not_compared() -> None:
+    """One response comes from another cluster, and the other from n2 at the address of n3."""
     findings = judge_peers(
         make_config(), {"n2": GOOD._replace(cluster_id="play", clock_ahead=99.0), "n3": GOOD}
     )
-    assert findings[-1] == Finding(
-        "clocks of peers", Severity.SKIPPED, "no peer responded"
-    )  # (n3's address was answered by n2: it is a stranger, too)
+    assert findings[-1] == Finding("clocks of peers", Severity.SKIPPED, "no peer responded")
 
 
-def test_peers_of_a_node_alone_are_skipped() -> None:
-    """A cluster of one has nobody to reach."""
+def test_peer_check_is_skipped_for_a_single_node() -> None:
     assert judge_peers(make_config(), {}) == [
         Finding("peers", Severity.SKIPPED, "cluster.members lists no other node")
     ]

@@ -1,4 +1,4 @@
-"""The data directory, its space and its file system."""
+"""Tests for the doctor's checks of the data directory, its free space and its file system."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ garbage
 """
 
 
-def test_directory_of_a_stopped_node_is_fine_and_left_alone(tmp_path: Path) -> None:
-    """Who has it and whether it is in use are part of the answer."""
+def test_usable_directory_passes_and_reports_its_lock_holder(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     stopped_node(tmp_path)
     before = state_of(tmp_path)
@@ -39,15 +38,15 @@ def test_directory_of_a_stopped_node_is_fine_and_left_alone(tmp_path: Path) -> N
     assert state_of(tmp_path) == before
 
 
-def test_directory_that_others_may_read_is_warned_about(tmp_path: Path) -> None:
-    """Values are in its files as they were written."""
+def test_directory_readable_by_others_gets_a_warning(tmp_path: Path) -> None:
+    """The files hold the values unencrypted."""
     tmp_path.chmod(0o755)
     (found,) = check_directory(make_subject(tmp_path))
     assert (found.severity, found.advice) == (Severity.WARNING, f"chmod 700 {tmp_path}")
 
 
-def test_directory_that_is_missing_is_fine_where_it_can_be_made(tmp_path: Path) -> None:
-    """And what to think of first if the node has run before; nothing is made."""
+def test_missing_directory_passes_if_it_can_be_created(tmp_path: Path) -> None:
+    """The doctor does not create it, and advises checking for an unmounted disk."""
     (found,) = check_directory(make_subject(tmp_path / "a" / "n1"))
     assert found.severity == Severity.OK
     assert "the first start creates it" in found.found
@@ -56,7 +55,6 @@ def test_directory_that_is_missing_is_fine_where_it_can_be_made(tmp_path: Path) 
 
 
 def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
-    """The start's own words, the advice apart."""
     (tmp_path / "n1").write_text("")
     (found,) = check_directory(make_subject(tmp_path / "n1"))
     assert (found.severity, found.found) == (
@@ -66,8 +64,7 @@ def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
     assert found.advice == "Remove it, or correct node.data_dir"
 
 
-def test_space_that_suffices_is_told(tmp_path: Path) -> None:
-    """Before the first start, and after it."""
+def test_sufficient_space_passes_before_and_after_the_first_start(tmp_path: Path) -> None:
     (before,) = check_space(make_subject(tmp_path / "n1"))
     stopped_node(tmp_path / "n1")
     (after,) = check_space(make_subject(tmp_path / "n1"))
@@ -80,7 +77,7 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize(
-    ("status", "quota", "severity", "words"),
+    ("status", "quota", "severity", "message"),
     [
         (_statvfs(100 * GIB, 50 * GIB), 0, Severity.OK, "50 GiB of 100 GiB free"),
         (_statvfs(100 * GIB, GIB), 0, Severity.WARNING, "nearly full"),
@@ -103,24 +100,24 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
         (_statvfs(GIB, GIB - 1), 10 * GIB, Severity.WARNING, "so it never takes effect"),
     ],
 )
-def test_space_against_what_the_node_needs_is_judged(
+def test_free_space_is_compared_with_what_the_node_needs(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     status: SimpleNamespace,
     quota: int,
     severity: Severity,
-    words: str,
+    message: str,
 ) -> None:
-    """A new node needs its ballast and two segments; the file system's share decides about the rest."""
+    """A new node needs room for its ballast and two segments. Beyond that, the free fraction decides."""
     monkeypatch.setattr(os, "statvfs", lambda _: status)
     (found,) = check_space(make_subject(tmp_path / "n1", storage__quota_bytes=str(quota)))
     assert found.severity == severity, found
-    assert words in found.found
+    assert message in found.found
 
 
 def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path) -> None:
-    """The doctor judges the rows, not the file: after deletes the same file is fine."""
-    subject = make_subject(
+    """The doctor counts the bytes in use and not the file size, so the same file passes after deletes."""
+    target = make_subject(
         tmp_path,
         storage__quota_bytes="8MiB",
         storage__segment_size_bytes="64KiB",
@@ -130,13 +127,13 @@ def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path)
     for value in (bytes(1_000_000), None):
         with closing(LmdbStore(tmp_path / "store", GIB)) as store:
             store.commit({0: [(b"%d" % number, value) for number in range(5)]})
-        findings += check_space(subject)
+        findings += check_space(target)
     assert [finding.severity for finding in findings] == [Severity.WARNING, Severity.OK]
     assert "the store uses 4.8 MiB of its limit of 5.2 MiB, in a file of" in findings[0].found
 
 
-def test_quota_that_is_used_up_is_a_problem(tmp_path: Path) -> None:
-    """What counts is what the quota leaves, not the disk."""
+def test_exhausted_quota_is_a_problem(tmp_path: Path) -> None:
+    """The quota applies even though the disk has free space."""
     stopped_node(tmp_path)
     (tmp_path / "filler").write_bytes(bytes(512 * 1024))
     (found,) = check_space(make_subject(tmp_path, storage__quota_bytes=str(640 * 1024)))
@@ -155,15 +152,15 @@ def test_quota_that_is_used_up_is_a_problem(tmp_path: Path) -> None:
         ("/", "/", "ext4"),
     ],
 )
-def test_mount_of_a_path_is_the_nearest_and_the_last(path: str, point: str, kind: str) -> None:
-    """As the kernel resolves it; a mount over another hides it."""
+def test_find_mount_returns_the_deepest_and_latest_mount(path: str, point: str, kind: str) -> None:
+    """As in the kernel, a later mount hides an earlier one at the same mount point."""
     mount = find_mount(MOUNTINFO, path)
     assert mount is not None
     assert (mount.point, mount.kind) == (point, kind)
 
 
 @pytest.mark.parametrize(
-    ("path", "severity", "words"),
+    ("path", "severity", "message"),
     [
         ("/var/lib/kvnode/n1", Severity.WARNING, "xfs on /var/lib/kvnode without write barriers"),
         ("/run/n1", Severity.WARNING, "tmpfs on /run: it is in memory"),
@@ -171,20 +168,19 @@ def test_mount_of_a_path_is_the_nearest_and_the_last(path: str, point: str, kind
         ("/home", Severity.OK, "ext4 on /"),
     ],
 )
-def test_file_system_that_does_not_keep_its_word_is_warned_about(
-    path: str, severity: Severity, words: str
+def test_file_system_without_reliable_durability_gets_a_warning(
+    path: str, severity: Severity, message: str
 ) -> None:
-    """Memory, networks and missing barriers; a disk of the host is fine."""
     mount = find_mount(MOUNTINFO, path)
     assert mount is not None
     finding = judge_mount(mount)
-    assert (finding.severity, words in finding.found) == (severity, True), finding
+    assert (finding.severity, message in finding.found) == (severity, True), finding
     assert judge_mount(mount._replace(kind="overlay", options=frozenset())).severity == Severity.WARNING
     assert "is tested only on" in judge_mount(mount._replace(kind="zfs", options=frozenset())).found
 
 
-def test_file_system_of_this_host_is_found(tmp_path: Path) -> None:
-    """The kernel's real list can be read, also for a directory that is not there yet."""
+def test_real_mount_table_can_be_read(tmp_path: Path) -> None:
+    """The lookup also works for a directory that does not exist yet."""
     (found,) = check_file_system(make_subject(tmp_path / "n1"))
     assert " on /" in found.found
     (unknown,) = check_file_system(make_subject(tmp_path), tmp_path / "nothing")

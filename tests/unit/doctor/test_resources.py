@@ -1,4 +1,4 @@
-"""Open files and memory against what a node may need."""
+"""Tests for the doctor's checks of the open file limit and the available memory."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Max open files            {}                1048576              files
 def fake_proc(
     path: Path, pid: str, limits: str = "1024", available_kib: int = 4 * 1024 * 1024, group: str = "0::/"
 ) -> Path:
-    """The files of /proc that are read, in the kernel's form."""
+    """Create the files of /proc that the checks read, in the kernel's format, and return `path`."""
     (path / pid).mkdir(parents=True)
     (path / "meminfo").write_text(f"MemTotal:  8000000 kB\nMemAvailable: {available_kib} kB\n")
     (path / pid / "limits").write_text(LIMITS.format(limits))
@@ -39,8 +39,8 @@ def fake_proc(
     return path
 
 
-def test_files_needed_follow_from_connections_and_members() -> None:
-    """Without clients, and with all that a node admits, scrapers too."""
+def test_files_needed_depend_on_connections_and_members() -> None:
+    """The minimum assumes no clients. The maximum assumes all allowed client and metrics connections."""
     assert files_needed(make_config()) == (128 + 2 * 4, 128 + 2 * 4 + 8192)
     assert files_needed(make_config(metrics__listen="127.0.0.1:0"))[1] == 128 + 2 * 4 + 8192 + 64
 
@@ -55,13 +55,12 @@ def test_files_needed_follow_from_connections_and_members() -> None:
         (-1, Severity.OK),
     ],
 )
-def test_limit_of_open_files_is_judged(limit: int, severity: Severity) -> None:
-    """Too few for the node alone, for all clients, or enough; -1 is not a limit."""
+def test_open_file_limit_determines_severity(limit: int, severity: Severity) -> None:
+    """Too few for an idle node is a problem, too few for all clients a warning. -1 means unlimited."""
     assert judge_files(limit, "in this shell", *files_needed(make_config())).severity == severity
 
 
-def test_limit_of_a_node_that_runs_is_its_own(tmp_path: Path) -> None:
-    """Not that of the shell that asks; the real list of this process has the same form."""
+def test_file_limit_is_read_from_the_running_node(tmp_path: Path) -> None:
     (found,) = check_files(make_subject(tmp_path, pid=17), fake_proc(tmp_path / "proc", "17"))
     assert (found.severity, "at most 1024 (of process 17)" in found.found) == (Severity.WARNING, True)
     (own,) = check_files(make_subject(tmp_path, pid=os.getpid()))
@@ -69,14 +68,13 @@ def test_limit_of_a_node_that_runs_is_its_own(tmp_path: Path) -> None:
     assert soft_limit(LIMITS.format("unlimited")) == -1
 
 
-def test_limit_of_a_process_that_may_not_be_read_is_the_shells(tmp_path: Path) -> None:
-    """And that is said."""
+def test_file_limit_falls_back_to_the_shell_if_the_process_is_unreadable(tmp_path: Path) -> None:
     (found,) = check_files(make_subject(tmp_path, pid=17), tmp_path)
     assert "in this shell; this user cannot read the limits of process 17" in found.found
 
 
-def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
-    """All eight shards are on each of three nodes; on one of six nodes, half of them or so."""
+def test_memory_needed_depends_on_memtables_shards_and_queues() -> None:
+    """With a lower replication factor, each node hosts fewer shards and needs less memory."""
     least, most = memory_needed(make_config())
     assert (least, most) == ((128 + 32) * MIB, (128 + 32 + 8 * 16 + 64) * MIB)
     assert memory_needed(make_config(cluster__replication_factor="1"))[1] < most
@@ -85,20 +83,19 @@ def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
 @pytest.mark.parametrize(
     ("available", "severity"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)]
 )
-def test_memory_available_is_judged(available: int, severity: Severity) -> None:
-    """Not enough for the tables, not enough for the worst, enough."""
+def test_available_memory_determines_severity(available: int, severity: Severity) -> None:
+    """Less than the minimum is a problem, and less than the worst case is a warning."""
     assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).severity == severity
 
 
-def test_memory_that_the_node_has_counts_as_available(tmp_path: Path) -> None:
-    """A node that runs has taken its share already."""
+def test_memory_used_by_the_running_node_counts_as_available(tmp_path: Path) -> None:
     proc = fake_proc(tmp_path / "proc", "17", available_kib=300 * 1024)
     (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path)
     assert found.found.startswith("400 MiB available on this host")
 
 
-def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> None:
-    """The narrowest above the process counts; what the page cache has can be taken."""
+def test_cgroup_limit_caps_the_available_memory(tmp_path: Path) -> None:
+    """The tightest limit among the process's cgroups applies, and the page cache counts as reclaimable."""
     for name, limit, used in (
         ("system.slice", "max", 0),
         ("system.slice/kvnode@n1.service", str(150 * MIB), 50 * MIB),
@@ -116,8 +113,7 @@ def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> N
     assert found.severity == Severity.WARNING
 
 
-def test_memory_of_this_host_can_be_read(tmp_path: Path) -> None:
-    """The real files have the form that is expected."""
+def test_real_memory_statistics_can_be_read(tmp_path: Path) -> None:
     (found,) = check_memory(make_subject(tmp_path))
     assert found.severity != Severity.SKIPPED
     (unknown,) = check_memory(make_subject(tmp_path), tmp_path)

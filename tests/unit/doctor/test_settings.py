@@ -1,4 +1,4 @@
-"""Settings that are valid and rarely meant."""
+"""Tests for the doctor's findings about settings that are valid but probably unintended."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.doctor_subjects import MEMBERS, make_config
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
 
 
-def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
-    """No warning for a cluster of three with the defaults."""
+def test_default_three_node_config_yields_only_a_summary() -> None:
     (finding,) = check_settings(make_config(), "n1.toml")
     assert finding == (
         "configuration",
@@ -24,7 +23,7 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "severity", "words"),
+    ("settings", "severity", "message"),
     [
         (
             {"cluster__replication_factor": "2"},
@@ -70,13 +69,12 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
         ({"storage__ballast_size_bytes": "0"}, Severity.WARNING, "storage.ballast_size_bytes is 0"),
     ],
 )
-def test_setting_that_is_rarely_meant_is_pointed_out(
-    settings: dict[str, str], severity: Severity, words: str
+def test_suspicious_setting_yields_one_finding_with_advice(
+    settings: dict[str, str], severity: Severity, message: str
 ) -> None:
-    """One finding beside the summary, with the setting's path and advice."""
     _, *found = check_settings(make_config(**settings), "")
     assert [finding.severity for finding in found] == [severity]
-    assert words in found[0].found
+    assert message in found[0].found
     assert found[0].advice
 
 
@@ -89,13 +87,13 @@ def test_setting_that_is_rarely_meant_is_pointed_out(
     ],
 )
 def test_advice_says_what_can_be_changed_later(settings: dict[str, str], advice: str) -> None:
-    """Copies can, shards cannot."""
+    """The replication factor can be changed later, but the number of shards cannot."""
     _, found = check_settings(make_config(**settings), "")
     assert found.advice.endswith(advice)
 
 
-def test_cluster_of_two_is_warned_about_once() -> None:
-    """Neither of the two may fail; that its replication factor is even is the same thing."""
+def test_two_node_cluster_gets_a_single_warning() -> None:
+    """The even replication factor has the same cause, so it gets no warning of its own."""
     config = make_config()
     two = config.cluster.model_copy(
         update={"members": dict(list(MEMBERS.items())[:2]), "replication_factor": 2}
@@ -107,15 +105,13 @@ def test_cluster_of_two_is_warned_about_once() -> None:
 @pytest.mark.parametrize(
     "settings", [{"metrics__listen": "127.0.0.1:9100"}, {"node__listen": MEMBERS["n1"]}, LOCAL]
 )
-def test_settings_of_a_private_network_or_of_one_host_are_fine(settings: dict[str, str]) -> None:
-    """Nothing to say about a playground, or about metrics for the host itself."""
+def test_private_and_loopback_addresses_get_no_warning(settings: dict[str, str]) -> None:
     if settings is LOCAL:
         settings = {**settings, "node__listen": "127.0.0.1:7401"}
     assert len(check_settings(make_config(**settings), "")) == 1
 
 
-def test_configuration_with_mistakes_is_a_problem_for_each() -> None:
-    """All of them are told at once, in the configuration's own words."""
+def test_each_configuration_error_becomes_a_problem() -> None:
     with pytest.raises(ConfigError) as refused:
         make_config(cluster__replication_factor="0", log__levle="info")
     found = check_invalid(refused.value)
@@ -140,6 +136,7 @@ def test_configuration_with_mistakes_is_a_problem_for_each() -> None:
         ("[2606:4700::1]:1", False, True),
     ],
 )
-def test_address_of_each_kind_is_told_apart(address: str, loopback: bool, open_to_all: bool) -> None:
-    """Loopback, private, public, all."""
+def test_addresses_are_classified_as_loopback_private_or_public(
+    address: str, loopback: bool, open_to_all: bool
+) -> None:
     assert (is_loopback(address), is_open(address)) == (loopback, open_to_all)

@@ -1,4 +1,4 @@
-"""Whom the doctor looks at: the process that has the directory, and the user that runs it."""
+"""Tests for how the doctor finds the process that locks the data directory and the user that runs it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from kvnode.storage.disk import claim
 from tests.support.doctor_subjects import make_config
 
 
-def test_holder_of_a_claimed_directory_is_this_process(tmp_path: Path) -> None:
-    """The kernel's real list says so; and asking does not take the lock."""
+def test_lock_holder_is_found_without_taking_the_lock(tmp_path: Path) -> None:
     if not Path("/proc/locks").exists():
         pytest.skip("this kernel lists no locks")
     assert holder(str(tmp_path)) == 0
@@ -36,22 +35,20 @@ def test_holder_of_a_claimed_directory_is_this_process(tmp_path: Path) -> None:
         ("garbage", 0),
     ],
 )
-def test_holder_by_the_kernels_list_is_who_has_the_exclusive_lock(
-    tmp_path: Path, line: str, pid: int
-) -> None:
-    """Others' locks, other kinds, and those who wait do not count."""
+def test_only_a_granted_exclusive_flock_counts(tmp_path: Path, line: str, pid: int) -> None:
+    """Shared locks, POSIX locks, waiters and locks on other files are ignored."""
     status = tmp_path.stat()
-    place = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
+    file_id = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
     locks = tmp_path / "locks"
-    locks.write_text(line.format(place) + "\n")
+    locks.write_text(line.format(file_id) + "\n")
     assert holder(str(tmp_path), locks) == pid
     assert holder(str(tmp_path / "missing"), locks) == 0
 
 
-def test_user_of_the_service_is_whoever_has_the_directory(
+def test_service_user_defaults_to_the_owner_of_the_data_dir(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unless the caller says otherwise; without a directory it is whoever asks, for root the service's user if there is one."""
+    """Without a data directory, the default is the current user. For root, it is the service user if any."""
     if os.geteuid() == 0:
         os.chown(tmp_path, 12345, 12345)
         assert look(make_config(tmp_path), "").uid == 12345
@@ -64,7 +61,7 @@ def test_user_of_the_service_is_whoever_has_the_directory(
 
 
 def test_holder_on_another_device_counts_only_with_the_directory_open(tmp_path: Path) -> None:
-    """Btrfs shows one device to `stat` and another in the kernel's list, so an equal inode number alone proves nothing."""
+    """Btrfs reports different devices in `stat` and /proc/locks, and an equal inode alone proves nothing."""
     locks = tmp_path / "locks"
     locks.write_text(f"1: FLOCK  ADVISORY  WRITE {os.getpid()} ff:ff:{tmp_path.stat().st_ino} 0 EOF\n")
     assert holder(str(tmp_path), locks) == 0

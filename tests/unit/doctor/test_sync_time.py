@@ -1,4 +1,4 @@
-"""How long the disk takes to sync: measured in a file without a name, and judged."""
+"""Tests for the doctor's measurement and assessment of fsync latency."""
 
 from __future__ import annotations
 
@@ -29,21 +29,20 @@ from tests.support.harness import until
         ([0.050] * 40, Severity.WARNING),
     ],
 )
-def test_syncs_by_their_99th_percentile_are_judged(durations: Sequence[float], severity: Severity) -> None:
-    """One outlier in a hundred is forgiven; so few syncs in the whole time are not."""
+def test_99th_percentile_determines_severity(durations: Sequence[float], severity: Severity) -> None:
+    """One outlier in a hundred is tolerated. Too few syncs within the time limit are a problem."""
     finding = judge(durations)
     assert finding.severity == severity
     assert f"{len(durations)} writes of 4 KiB" in finding.found
 
 
-def test_percentile_of_a_few_values_is_one_of_them() -> None:
-    """Nearest rank, never between two values."""
+def test_percentile_uses_the_nearest_rank() -> None:
     assert [percentile([3.0, 1.0, 2.0], percent) for percent in (10, 50, 99)] == [1.0, 2.0, 3.0]
     assert percentile(list(range(1, 101)), 99) == 99
 
 
-def test_probe_leaves_no_file_behind_and_makes_as_many_syncs_as_said(tmp_path: Path) -> None:
-    """Where the directory is not there yet, the one above is measured."""
+def test_probe_leaves_no_file_behind(tmp_path: Path) -> None:
+    """The data directory does not exist yet, so the probe measures its parent."""
     (found,) = check_sync_time(make_subject(tmp_path / "n1"))
     assert "writes of 4 KiB: p50 " in found.found
     assert not list(tmp_path.iterdir())
@@ -52,7 +51,7 @@ def test_probe_leaves_no_file_behind_and_makes_as_many_syncs_as_said(tmp_path: P
 def test_probe_that_is_interrupted_leaves_no_file_behind(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not even while it runs does its file have a name, so nothing can leave it there."""
+    """The probe file has no name even while it is in use."""
     seen: list[list[str]] = []
 
     def interrupt(_: int) -> None:
@@ -66,16 +65,14 @@ def test_probe_that_is_interrupted_leaves_no_file_behind(
     assert os.listdir(tmp_path) == []
 
 
-def test_probe_of_a_slow_disk_ends_in_time(tmp_path: Path) -> None:
-    """With the syncs that were made by then."""
+def test_probe_of_a_slow_disk_stops_at_its_time_limit(tmp_path: Path) -> None:
     ticks = count(0)
     durations = measure(str(tmp_path), lambda: next(ticks) * 0.3)
     assert len(durations) == 4
     assert durations == pytest.approx([0.3] * 4)
 
 
-def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The reason, and who could."""
+def test_probe_is_skipped_without_write_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def refuse(_: str) -> list[float]:
         raise PermissionError(13, "Permission denied")
@@ -86,10 +83,8 @@ def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: py
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
 
 
-async def test_probe_of_a_disk_that_hangs_is_given_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The doctor still answers, and the thread that hangs keeps no process from ending."""
+async def test_probe_of_a_hung_disk_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The probe runs in a daemon thread, so it cannot keep the process from exiting."""
     hangs = threading.Event()
     seen = []
 

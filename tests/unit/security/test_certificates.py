@@ -1,4 +1,4 @@
-"""What `kvctl cert` writes, and what a node and its doctor say of certificates that do not fit."""
+"""Tests for the certificates that `kvctl cert` issues and for the errors about mismatched ones."""
 
 from __future__ import annotations
 
@@ -21,29 +21,28 @@ from tests.support.credentials import TOKEN, diagnosis
 
 @pytest.fixture
 def authority(tmp_path: Path) -> CertificateAuthority:
-    """With n1 and n2."""
-    made = CertificateAuthority.create(tmp_path / "orders")
-    made.issue("node", "n1", ["10.0.0.1"])
-    made.issue("node", "n2")
-    return made
+    """Return a CA that has issued certificates for n1 and n2."""
+    ca = CertificateAuthority.create(tmp_path / "orders")
+    ca.issue("node", "n1", ["10.0.0.1"])
+    ca.issue("node", "n2")
+    return ca
 
 
-def test_certificates_pass_a_strict_verifier_and_end_on_different_days(
+def test_certificates_pass_a_strict_verifier_and_expire_on_different_days(
     authority: CertificateAuthority,
 ) -> None:
-    """Renewed ones keep their hosts; keys are their owner's alone."""
-    place = authority.issue("node", "n1")
+    """A renewed certificate keeps its hosts, and only the owner can read the files."""
+    directory = authority.issue("node", "n1")
     issued = authority.issued
     policy = PolicyBuilder().store(Store([authority.trusted[0].parsed]))
     policy.build_server_verifier(x509.IPAddress(ip_address("10.0.0.1"))).verify(issued["n1"].parsed, [])
     policy.build_client_verifier().verify(issued["admin"].parsed, [])
     assert round((issued["n2"].expires - issued["n1"].expires) / 86_400) == 7
     assert {path.stat().st_mode & 0o077 for path in authority.directory.glob("*/*")} == {0}
-    assert diagnosis(place) == ""
+    assert diagnosis(directory) == ""
 
 
-def test_steps_of_a_rotation_out_of_order_are_refused(authority: CertificateAuthority) -> None:
-    """Each may be repeated."""
+def test_ca_rotation_steps_are_idempotent_and_must_run_in_order(authority: CertificateAuthority) -> None:
     for wrong, right in (
         (authority.sign, authority.trust),
         (authority.retire, authority.sign),
@@ -57,8 +56,9 @@ def test_steps_of_a_rotation_out_of_order_are_refused(authority: CertificateAuth
     assert len(authority.trusted) == 1
 
 
-def test_files_that_do_not_fit_are_named(authority: CertificateAuthority, tmp_path: Path) -> None:
-    """Another node's, another authority's, another key."""
+def test_doctor_reports_a_mismatched_certificate_ca_or_key(
+    authority: CertificateAuthority, tmp_path: Path
+) -> None:
     own = authority.directory / "n1"
     assert "was issued for node n2" in diagnosis(authority.directory / "n2")
     assert "was issued for user admin" in diagnosis(authority.directory / "admin")
@@ -70,8 +70,8 @@ def test_files_that_do_not_fit_are_named(authority: CertificateAuthority, tmp_pa
 
 
 def test_old_certificate_without_alternative_names_is_explained(tmp_path: Path) -> None:
-    """As in-house authorities have made them for long."""
-    old = trustme.CA()  # (Its own certificate is such a one.)
+    """In-house CAs have long issued certificates with only a common name."""
+    old = trustme.CA()  # The CA's own certificate has no subject alternative names.
     for name, blob in (("ca.crt", old.cert_pem), ("tls.crt", old.cert_pem), ("tls.key", old.private_key_pem)):
         blob.write_to_path(tmp_path / name)
     assert "has only a common name and no subject alternative names, which grpcurl and all Go" in diagnosis(
@@ -82,19 +82,19 @@ def test_old_certificate_without_alternative_names_is_explained(tmp_path: Path) 
 @pytest.mark.parametrize(
     "listen", ["10.0.0.1:7401", "0.0.0.0:7401", "[::]:7401", "kv1.example.com:7401", "0:7401"]
 )
-def test_node_beyond_loopback_without_protection_names_the_two_ways_on(listen: str) -> None:
-    """Certificates that plain connections get around are none."""
+def test_non_loopback_listener_requires_tls_or_allow_insecure(listen: str) -> None:
+    """Certificates alone are not enough while the node also accepts plaintext connections."""
     flags = {"node.listen": listen, "node.advertise": "10.0.0.1:7401"}
     with pytest.raises(ConfigError, match=r"kvctl cert new.*allow_insecure"):
         Config.load(None, flags, {}, "local")
     with pytest.raises(ConfigError, match="allow_insecure"):
         Config.load(None, flags | {"security.credentials": "n1", "security.tls_mode": "prefer"}, {}, "local")
-    for way in ({"security.credentials": "n1"}, {"security.allow_insecure": "true"}):
-        Config.load(None, flags | way, {}, "local")
+    for remedy in ({"security.credentials": "n1"}, {"security.allow_insecure": "true"}):
+        Config.load(None, flags | remedy, {}, "local")
 
 
-def test_token_is_neither_shown_by_the_sdk_nor_sent_in_the_clear() -> None:
-    """Not in an address either."""
+def test_sdk_never_prints_a_token_or_sends_it_in_plaintext() -> None:
+    """A token in the URI is rejected without being repeated in the error."""
     credentials = kvclient.Credentials(token=TOKEN)
     with (
         pytest.raises(InvalidArgument, match="only with TLS") as clear,

@@ -1,4 +1,4 @@
-"""Invariant 27, where a judgement is used twice."""
+"""Tests that the authorizer's cache of authenticated principals preserves invariant 27."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from kvnode.errors import Unauthenticated
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("changed", ["link", "metadata", "received_at", "map"])
-def test_caller_is_judged_anew_when_anything_differs(changed: str) -> None:
-    """Another connection, another token, a later read, other rules."""
+def test_caller_is_authenticated_again_when_any_input_changes(changed: str) -> None:
+    """The inputs are the connection, the token, the time of the socket read and the access rules."""
     call = Mock()
     guard = Mock()
-    judge = MethodAuthorizer(guard, "/kvapi.v1.KV/Get", Mock())
-    first = judge.caller_of(call)
+    authorizer = MethodAuthorizer(guard, "/kvapi.v1.KV/Get", Mock())
+    first = authorizer.caller_of(call)
     guard.identify.side_effect = Unauthenticated("no")
-    assert judge.caller_of(call) is first
+    assert authorizer.caller_of(call) is first
     setattr(
         {"link": call, "metadata": call.head, "received_at": call.connection, "map": guard}[changed],
         changed,
         Mock(),
     )
     with pytest.raises(Unauthenticated):
-        judge.caller_of(call)
+        authorizer.caller_of(call)

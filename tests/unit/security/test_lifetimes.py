@@ -1,4 +1,4 @@
-"""Certificates are judged by a share of their lifetime and along their whole chain."""
+"""Tests for certificate expiry warnings, which depend on the remaining lifetime of the whole chain."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Issued("root", ends=3650 * DAY)
 
 
 @pytest.mark.parametrize(
-    ("lifetime", "left", "words"),
+    ("lifetime", "left", "message"),
     [
         (HOUR, HOUR, ""),
         (HOUR, HOUR / 3, ""),
@@ -35,34 +35,34 @@ ROOT = Issued("root", ends=3650 * DAY)
         (DAY, -HOUR, "has expired"),
     ],
 )
-def test_doctor_judges_a_certificate_by_its_lifetime(
-    lifetime: timedelta, left: timedelta, words: str, tmp_path: Path
+def test_expiry_severity_depends_on_the_remaining_share_of_the_lifetime(
+    lifetime: timedelta, left: timedelta, message: str, tmp_path: Path
 ) -> None:
     """A certificate that a daemon renews at two thirds of its life is never reported."""
     found = diagnosis(Issued("n1", ROOT, begins=left - lifetime, ends=left).write(tmp_path))
-    assert words in found
-    assert bool(found) == bool(words)
+    assert message in found
+    assert bool(found) == bool(message)
 
 
 @pytest.mark.parametrize("age", [HOUR, 900 * DAY])
 @pytest.mark.parametrize("is_anchor", [False, True])
-def test_intermediate_that_ends_before_the_node_is_reported(
+def test_intermediate_that_expires_before_the_node_is_reported(
     age: timedelta, is_anchor: bool, tmp_path: Path
 ) -> None:
-    """That is so even if the intermediate itself is fresh."""
+    """The intermediate is reported even if it was issued recently."""
     ending = Issued("ending", ROOT, begins=-age, ends=DAY, is_intermediate=True)
     found = diagnosis(Issued("n1", ending).write(tmp_path, ending if is_anchor else ROOT))
     assert "problem: the CA certificate ends in 24 hours" in found
 
 
-def test_authorities_outside_the_path_are_not_judged(tmp_path: Path) -> None:
-    """One has expired and has the name of the root; another is about to end."""
+def test_cas_outside_the_chain_are_ignored(tmp_path: Path) -> None:
+    """One unused CA has expired and has the same name as the root. The other is about to expire."""
     unused = Issued("root", begins=-9 * DAY, ends=-DAY), Issued("other", begins=-900 * DAY, ends=HOUR)
     assert diagnosis(Issued("n1", ROOT).write(tmp_path, *unused, ROOT)) == ""
 
 
 async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
-    """The check runs every second."""
+    """The check runs every second, so repeated messages would flood the log."""
     config = config_with(Issued("n1", ROOT, begins=-HOUR, ends=23 * HOUR).write(tmp_path))
     certificates = CertificateReloader(
         config, Authenticator(config.security, Audit(asyncio.get_running_loop())), lambda: None

@@ -38,7 +38,7 @@ ADDRESSES = [
 
 
 def everything_in(error: BaseException | None) -> str:
-    """Return the text of an exception and of its whole chain, including the context that `from None` hides."""
+    """Return the text of an exception and its whole chain, including context that `from None` hides."""
     if error is None:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""Users, roles and tokens: how they change, and whom a guard takes a caller for."""
+"""Tests for changes to users, roles and tokens, and for authentication and authorization with them."""
 
 from __future__ import annotations
 
@@ -29,33 +29,33 @@ from tests.support.hypothesis_profile import fuzz
 
 ID = "a" * 12
 TOKEN = f"kvt_{ID}_{'b' * 64}"
-SHOWN = [("authorization", f"Bearer {TOKEN}")]
-HERE = "ipv6:%5B::1%5D:5000"
+METADATA = [("authorization", f"Bearer {TOKEN}")]
+LOOPBACK_PEER = "ipv6:%5B::1%5D:5000"
 
 
-def changed(known: access_pb2.AccessRules, **change: Any) -> access_pb2.AccessRules:
-    """By one change."""
-    return rbac.changed(known, access_pb2.ChangeAccessRequest(**change), 0)
+def changed(rules: access_pb2.AccessRules, **change: Any) -> access_pb2.AccessRules:
+    """Return the rules after applying one change."""
+    return rbac.changed(rules, access_pb2.ChangeAccessRequest(**change), 0)
 
 
-def with_token(lasts_s: float = 60, role: str = "shop") -> access_pb2.AccessRules:
-    """The user alice, who has `TOKEN`."""
-    known = changed(access_pb2.AccessRules(), set_role={"name": "shop", "write": [b"shop/"]})
-    known = changed(known, set_user={"name": "alice", "roles": [role]})
+def with_token(lifetime_s: float = 60, role: str = "shop") -> access_pb2.AccessRules:
+    """Return rules in which the user alice has `role` and `TOKEN`."""
+    rules = changed(access_pb2.AccessRules(), set_role={"name": "shop", "write": [b"shop/"]})
+    rules = changed(rules, set_user={"name": "alice", "roles": [role]})
     token = {"id": ID, "user": "alice", "sha256": hashlib.sha256(TOKEN.encode()).digest()}
-    return changed(known, add_token=token | {"expires_ms": int((time.time() + lasts_s) * 1000)})
+    return changed(rules, add_token=token | {"expires_ms": int((time.time() + lifetime_s) * 1000)})
 
 
-def guard_of(known: access_pb2.AccessRules) -> Authenticator:
-    """Without TLS."""
-    guard = Authenticator(Security(), audit.Audit(asyncio.get_running_loop()))
-    guard.follow(ClusterMap(access=known))
-    guard.is_informed = True
-    return guard
+def authenticator_with(rules: access_pb2.AccessRules) -> Authenticator:
+    """Return an authenticator without TLS that has these rules."""
+    authenticator = Authenticator(Security(), audit.Audit(asyncio.get_running_loop()))
+    authenticator.follow(ClusterMap(access=rules))
+    authenticator.is_informed = True
+    return authenticator
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         ({"delete_user": "admin"}, "cannot be changed"),
         ({"set_role": {"name": "admin"}}, "cannot be changed"),
@@ -71,23 +71,23 @@ def guard_of(known: access_pb2.AccessRules) -> Authenticator:
         ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete users, roles or tokens first"),
     ],
 )
-def test_change_that_cannot_be_is_refused_in_words(change: dict[str, Any], words: str) -> None:
-    """Nobody locks the admin out, or leaves a user with a role that is none."""
-    with pytest.raises((ChangeRefused, InvalidRequest), match=words):
+def test_invalid_change_is_rejected_with_a_reason(change: dict[str, Any], message: str) -> None:
+    """For example, no change may lock out the admin or leave a user with an unknown role."""
+    with pytest.raises((ChangeRefused, InvalidRequest), match=message):
         changed(with_token(), **change)
 
 
-def test_user_made_anew_has_neither_the_tokens_nor_the_number_of_the_one_before() -> None:
-    """And numbers that come round pass over those in use."""
+def test_recreated_user_gets_a_new_number_and_no_tokens() -> None:
+    """When the user numbers wrap around, those in use are skipped."""
     again = changed(changed(with_token(), delete_user="alice"), set_user={"name": "alice"})
     assert (len(again.tokens), again.users[0].number) == (0, 2)
-    known = with_token()
-    known.last_number = OWNER_MAX
-    assert [user.number for user in changed(known, set_user={"name": "bob", "number": 1}).users] == [1, 2]
+    rules = with_token()
+    rules.last_number = OWNER_MAX
+    assert [user.number for user in changed(rules, set_user={"name": "bob", "number": 1}).users] == [1, 2]
 
 
-def test_user_who_may_write_less_loses_his_leases() -> None:
-    """Else he could keep, and delete, keys that are not his any more."""
+def test_user_whose_write_access_shrinks_loses_its_leases() -> None:
+    """Otherwise the user could keep alive or delete keys that it may no longer write."""
     numbers = [
         changed(with_token(), set_role={"name": "shop", "write": [own]}).users[0].number
         for own in (b"sh", b"shop/a")
@@ -95,57 +95,62 @@ def test_user_who_may_write_less_loses_his_leases() -> None:
     assert numbers == [1, 2]
 
 
-def test_wish_of_an_admin_who_is_none_any_more_is_refused_by_the_leader() -> None:
-    """The node that has let it in may not have heard."""
-    known = with_token(role="admin")
+def test_leader_rejects_a_change_from_a_former_admin() -> None:
+    """The node that authenticated the request may have had outdated rules."""
+    rules = with_token(role="admin")
     by = access_pb2.AccessToken(user="alice", id=ID)
-    rbac.check_admin(known, by)
+    rbac.check_admin(rules, by)
     for change in (
         {"revoke_token": ID},
         {"delete_user": "alice"},
         {"set_user": {"name": "alice", "roles": ["shop"]}},
     ):
         with pytest.raises(PermissionDenied):
-            rbac.check_admin(changed(known, **change), by)
+            rbac.check_admin(changed(rules, **change), by)
 
 
-async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() -> None:
-    """Nor before a node that starts has asked the others."""
-    guard = guard_of(with_token())
-    guard.is_informed = False
+async def test_plaintext_token_is_accepted_only_on_loopback_and_until_it_expires() -> None:
+    """A starting node also rejects tokens until it has the current rules."""
+    authenticator = authenticator_with(with_token())
+    authenticator.is_informed = False
     with pytest.raises(Unavailable):
-        guard.identify({}, SHOWN, HERE)
-    guard.is_informed = True
-    assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANONYMOUS)
-    assert 0 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
+        authenticator.identify({}, METADATA, LOOPBACK_PEER)
+    authenticator.is_informed = True
+    assert (
+        authenticator.identify({}, METADATA, LOOPBACK_PEER).name,
+        authenticator.identify({}, [], LOOPBACK_PEER),
+    ) == ("alice", ANONYMOUS)
+    assert 0 < authenticator.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="sent in plaintext"):
-        guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
+        authenticator.identify({}, METADATA, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired; to replace it, run: kvctl token new alice"):
-        guard_of(with_token(-1)).identify({}, SHOWN, HERE)
+        authenticator_with(with_token(-1)).identify({}, METADATA, LOOPBACK_PEER)
 
 
 @pytest.mark.parametrize(
     ("age_s", "urgency"), [(0, Urgency.OK), (9 * DAY_S, Urgency.WARNING), (None, Urgency.CRITICAL)]
 )
-async def test_token_is_judged_by_a_share_of_its_lifetime(age_s: int | None, urgency: Urgency) -> None:
-    """Each token has one day left. One that an older kvctl made has no known age, and counts as long-lived."""
+async def test_token_urgency_depends_on_the_remaining_share_of_its_lifetime(
+    age_s: int | None, urgency: Urgency
+) -> None:
+    """Each token has one day left. A token from an older kvctl has no age and counts as long-lived."""
     now = time.time()
-    known = with_token(DAY_S)
-    known.tokens[0].created_ms = 0 if age_s is None else int((now - age_s) * 1000)
-    guard = guard_of(known)
-    guard.identify({}, SHOWN, HERE)
-    assert guard.expiries(now)["token", "alice"].urgency(now) is urgency
+    rules = with_token(DAY_S)
+    rules.tokens[0].created_ms = 0 if age_s is None else int((now - age_s) * 1000)
+    authenticator = authenticator_with(rules)
+    authenticator.identify({}, METADATA, LOOPBACK_PEER)
+    assert authenticator.expiries(now)["token", "alice"].urgency(now) is urgency
 
 
 async def test_credential_that_was_not_due_at_its_last_use_raises_no_alert() -> None:
-    """A one-hour credential that is replaced in time becomes due within the ten minutes for which it is remembered."""
+    """A one-hour token that was replaced in time becomes due while the node still remembers its last use."""
     now = time.time()
-    known = with_token(15 * 60)
-    known.tokens[0].created_ms = int((now - 45 * 60) * 1000)
-    guard = guard_of(known)
-    guard.identify({}, SHOWN, HERE)
-    assert ("token", "alice") in guard.expiries(now)
-    assert guard.expiries(now + 9 * 60) == {}
+    rules = with_token(15 * 60)
+    rules.tokens[0].created_ms = int((now - 45 * 60) * 1000)
+    authenticator = authenticator_with(rules)
+    authenticator.identify({}, METADATA, LOOPBACK_PEER)
+    assert ("token", "alice") in authenticator.expiries(now)
+    assert authenticator.expiries(now + 9 * 60) == {}
 
 
 _keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)
@@ -154,24 +159,24 @@ _keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)
 @pytest.mark.slow
 @fuzz(500)
 @given(_keys, _keys, _keys, _keys, _keys, st.booleans())
-def test_range_that_is_allowed_has_no_key_beyond_the_prefix(
+def test_authorized_range_contains_no_key_outside_the_permitted_prefix(
     own: bytes, prefix: bytes, start: bytes, end: bytes, token: bytes, reverse: bool
 ) -> None:
-    """Whatever its bounds and its page's token say; and the prefix itself is always allowed."""
+    """This holds for any bounds and page token. A range over the permitted prefix is always authorized."""
     caller = Principal("user", "alice", Permissions((own,)), "")
     OPERATIONS["range"](caller, kv_pb2.RangeRequest(prefix=own))
     request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=token, reverse=reverse)
     with contextlib.suppress(PermissionDenied):
         OPERATIONS["range"](caller, request)
-        first, behind = range_bounds(request)
+        first, limit = range_bounds(request)
         keys = [
             bytes(key) for size in range(1, 5) for key in itertools.product((0, 97, 98, 255), repeat=size)
         ]
-        assert all(key.startswith(own) for key in keys if first <= key and (behind is None or key < behind))
+        assert all(key.startswith(own) for key in keys if first <= key and (limit is None or key < limit))
 
 
-async def test_flood_of_refusals_is_counted_and_pushes_no_change_out() -> None:
-    """Each event has its own queue."""
+async def test_flood_of_rejections_does_not_evict_changes_from_the_audit_log() -> None:
+    """Each event type has its own queue, and dropped entries are counted."""
     with structlog.testing.capture_logs() as lines:
         log = audit.Audit(asyncio.get_running_loop())
         for _ in range(audit.WAITING_MAX + 7):
@@ -184,18 +189,18 @@ async def test_flood_of_refusals_is_counted_and_pushes_no_change_out() -> None:
 
 
 def test_user_stays_suspended_until_it_is_resumed() -> None:
-    """Setting its roles does not resume it."""
-    known = with_token()
-    known.users[0].suspended = True
-    known = changed(known, set_user={"name": "alice", "roles": ["admin"]})
-    assert known.users[0].suspended
-    assert not changed(known, resume_users={"names": ["alice"]}).users[0].suspended
+    """Changing the user's roles does not resume it."""
+    rules = with_token()
+    rules.users[0].suspended = True
+    rules = changed(rules, set_user={"name": "alice", "roles": ["admin"]})
+    assert rules.users[0].suspended
+    assert not changed(rules, resume_users={"names": ["alice"]}).users[0].suspended
 
 
-@pytest.mark.parametrize(("key", "keeps_turn"), [(b"own/k", True), (b"other/k", False)])
-def test_reader_takes_a_turn_only_for_a_key_that_it_may_write(key: bytes, keeps_turn: bool) -> None:
+@pytest.mark.parametrize(("key", "keeps_reservation"), [(b"own/k", True), (b"other/k", False)])
+def test_reader_may_reserve_only_keys_that_it_may_write(key: bytes, keeps_reservation: bool) -> None:
     """A user with read access must not delay the transactions of the key's writers."""
     caller = Principal("user", "alice", Permissions(read=(b"own/", b"other/"), write=(b"own/",)), "")
     request = kv_pb2.GetRequest(key=key, turn=kv_pb2.Turn(transaction=bytes(16), wait=True))
     OPERATIONS["get"](caller, request)
-    assert request.HasField("turn") == keeps_turn
+    assert request.HasField("turn") == keeps_reservation
