@@ -1,12 +1,15 @@
 """Coverage-guided fuzzing of kvwire with atheris: `make fuzz-wire SECONDS=600`.
 
-    python -m tests.fuzz.atheris_wire server -max_total_time=600
-    python -m tests.fuzz.atheris_wire client build/fuzz/crash-...      # one input again
+An input consists of two control bytes, which determine how the rest is split and whether the peer reads, and
+then the bytes that the peer sends. The fuzzer starts from the recorded conversations in `corpus/wire/`, and
+saves new inputs in `build/fuzz/`. `wire_bench.py` defines the invariants.
 
-An input is two bytes, which say how the rest is cut and whether the peer reads, and the bytes that the peer sends. It begins
-with the recorded conversations (`corpus/wire/`), and keeps what it finds new in `build/fuzz/`. The demands are those of
-`wire_bench.py`. An input that fails is printed by name; cut down (`-minimize_crash=1`), it belongs into
-`test_fuzz_wire_findings.py`.
+The fuzzer prints the file name of a failing input. Minimize that input with `-minimize_crash=1`, and add it
+to `REGRESSIONS` in `test_fuzz_wire.py`.
+
+Example:
+    python -m tests.fuzz.atheris_wire server -max_total_time=600
+    python -m tests.fuzz.atheris_wire client build/fuzz/crash-...      # replay one input
 """
 
 from __future__ import annotations
@@ -29,12 +32,12 @@ DIRECTIONS = {"server": wire_corpus.TO_SERVER, "client": wire_corpus.TO_CLIENT}
 BENCHES = {"server": wire_bench.serve, "client": wire_bench.ask}
 INPUT_BYTES_MAX = 8_192
 SIZES = {0: 0, 3: 4, 4: 6, 6: 8, 7: 8, 8: 4, 9: 0}
-KINDS = [bytes([size >> 8, size & 255, kind]) for kind, size in SIZES.items()]
-"""The beginnings of frames, but for their first byte: lengths that fit, and kinds."""
+FRAME_PREFIXES = [bytes([size >> 8, size & 255, kind]) for kind, size in SIZES.items()]
+"""The length and type of well-formed frames, without the first byte of the length, which is 0."""
 
 
 def script(data: bytes) -> list[tuple[bytes, bool]]:
-    """What an input says."""
+    """Decode a fuzzer input into chunks, each with a flag that says whether the peer reads."""
     if len(data) < 2:
         return []
     cut = data[0]
@@ -48,30 +51,32 @@ def script(data: bytes) -> list[tuple[bytes, bool]]:
 
 
 def mutated(data: bytes, size_max: int, seed: int) -> bytes:
-    """Half of the time frames are changed as frames: lengths stay right, so that what lies behind is still read."""
+    """Mutate an input, half of the time frame by frame so that lengths stay valid and later frames are
+    parsed.
+    """
     rng = random.Random(seed)
     if rng.random() < 0.5 or len(data) < 12:
         return bytes(atheris.Mutate(data, size_max))[:size_max]
     pieces = wire_corpus.split(data[2:])
-    place = rng.randrange(len(pieces))
-    piece = pieces[place]
+    position = rng.randrange(len(pieces))
+    piece = pieces[position]
     action = rng.randrange(6)
     if action == 0:
-        pieces.insert(place, rng.choice(pieces))
+        pieces.insert(position, rng.choice(pieces))
     elif action == 1:
-        del pieces[place]
+        del pieces[position]
     elif action == 2 and len(piece) >= 9:
         payload = bytes(atheris.Mutate(piece[9:], 1_024))
-        pieces[place] = len(payload).to_bytes(3, "big") + piece[3:9] + payload
+        pieces[position] = len(payload).to_bytes(3, "big") + piece[3:9] + payload
     elif action == 3 and len(piece) >= 9:
-        pieces[place] = piece[:5] + rng.choice((0, 1, 3, 5, 7, 9)).to_bytes(4, "big") + piece[9:]
+        pieces[position] = piece[:5] + rng.choice((0, 1, 3, 5, 7, 9)).to_bytes(4, "big") + piece[9:]
     elif action == 4 and len(piece) >= 9:
-        pieces[place] = piece[:4] + bytes([piece[4] ^ 1 << rng.randrange(8)]) + piece[5:]
+        pieces[position] = piece[:4] + bytes([piece[4] ^ 1 << rng.randrange(8)]) + piece[5:]
     else:
-        head = rng.choice(KINDS)
+        head = rng.choice(FRAME_PREFIXES)
         payload = rng.randbytes(int.from_bytes(head[:2], "big"))
         pieces.insert(
-            place,
+            position,
             b"\x00"
             + head
             + bytes([rng.choice((0, 1, 4, 5))])
@@ -82,7 +87,7 @@ def mutated(data: bytes, size_max: int, seed: int) -> bytes:
 
 
 def main() -> None:
-    """Runs until the time is up, or an input fails."""
+    """Fuzz until the time limit is reached or an input fails."""
     role, *arguments = sys.argv[1:]
     bench = BENCHES[role]
     logging.disable(logging.CRITICAL)

@@ -1,17 +1,16 @@
-"""Lies that no validation can tell from the truth, and what is left of a message without them.
+"""Removes the Byzantine claims from a forged peer message: those that no validation can detect.
 
-Peers are trusted not to lie about consensus (they are members of the cluster, with the right cluster id, name
-and data directory). A member that claims to be the elected leader of a new term, and sends entries or a commit index in that
-name, *is* the leader as far as anybody can see: whoever believes it must adopt what it says. So does whoever hears of a
-transaction's decision, or of a peer's eventual writes. `without_lies` takes from a forged message exactly that, and leaves
-everything that validation must be able to judge: malformed, contradictory, absurd, stale, repeated, unsorted.
+Peers are trusted to follow the protocol once they present the right cluster id, name and data directory. A
+member that claims to lead a new term is indistinguishable from its real leader, so the receiver must adopt
+its entries and commit index. The same holds for a peer's eventual writes. `without_byzantine_fields` removes
+only such claims. It keeps everything that validation must handle: malformed, contradictory, out-of-range,
+stale, duplicated and unsorted fields.
 
-What is taken, of a message that the node would otherwise believe:
-- an append in a term that is not over: its entries, and a commit index beyond what this node knows to be committed;
-- a heartbeat: a commit index beyond what this node knows to be committed;
-- eventual writes in the name of a node's present life, and watermarks above what is applied here;
-- a decision to commit, or to abort, that no coordinator made: requests of two-phase commit keep their transaction only if it is
-  one of the forger's own.
+The following are removed or clamped:
+- in an append that is not from an old term, entries and a commit index beyond this node's commit index;
+- in a heartbeat, a commit index beyond this node's;
+- eventual writes from a node's current incarnation, and watermarks above those applied on this node;
+- a cluster map's epoch above this node's, and the change in a membership change request.
 """
 
 from __future__ import annotations
@@ -23,11 +22,11 @@ from kvnode.node import Node
 from kvnode.types import Origin
 
 
-def without_lies(node: Node, request: Any) -> Any:
-    """The request, less what `node` could not but believe. Changes it in place."""
+def without_byzantine_fields(node: Node, request: Any) -> Any:
+    """Remove the claims that `node` would have to believe from `request`, in place, and return it."""
     if isinstance(request, replication_pb2.AppendRequest):
         for append in request.appends:
-            _tame_append(node, append)
+            _sanitize_append(node, append)
     elif isinstance(request, failure_detection_pb2.HeartbeatRequest):
         for lead in request.leads:
             replica = node.replicas.get(lead.shard)
@@ -35,28 +34,28 @@ def without_lies(node: Node, request: Any) -> Any:
                 lead.commit = min(lead.commit, replica.raft.commit)
     elif isinstance(request, replication_pb2.ReplicateEventualRequest):
         for batch in request.batches:
-            _tame_batch(node, batch)
+            _sanitize_batch(node, batch)
     elif isinstance(request, members_pb2.IntroduceRequest):
         if request.map.history == node.map.history:
             request.map.epoch = min(request.map.epoch, node.map.epoch)
     elif isinstance(request, members_pb2.ChangeRequest):
-        request.ClearField("change")  # (What an operator wishes, or a leader reports, is done.)
+        request.ClearField("change")  # The node would carry out any valid change.
     return request
 
 
-def _tame_append(node: Node, append: replication_pb2.ShardAppend) -> None:
+def _sanitize_append(node: Node, append: replication_pb2.ShardAppend) -> None:
     replica = node.replicas.get(append.shard)
     if replica is None or append.term < replica.raft.term:
         return
     raft = replica.raft
     append.commit = min(append.commit, raft.commit)
-    # Entries that this log has, or that contradict what is committed: the first are true, the second must be refused.
+    # Keep only entries at committed indexes. They either match the log or must be rejected.
     first = append.previous_index + 1
     known = sum(1 for at, _ in enumerate(append.entries) if first + at <= raft.commit)
     del append.entries[known:]
 
 
-def _tame_batch(node: Node, batch: replication_pb2.EventualBatch) -> None:
+def _sanitize_batch(node: Node, batch: replication_pb2.EventualBatch) -> None:
     replica = node.replicas.get(batch.shard)
     if replica is None:
         return

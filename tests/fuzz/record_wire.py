@@ -1,7 +1,7 @@
-"""Records the corpus of conversations anew: `python -m tests.fuzz.record_wire`.
+"""Records the fuzzing corpus of HTTP/2 conversations: `python -m tests.fuzz.record_wire`.
 
-A relay stands between client and server and writes down what passes by. Clients: grpcio, kvwire, and of the programs grpcurl,
-curl and h2load those that are installed; servers: grpcio and kvwire.
+A proxy between the client and the server records all traffic. The servers are grpcio and kvwire. The clients
+are grpcio and kvwire, and also grpcurl, curl and h2load if they are installed.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.fuzz.wire_corpus import CORPUS, TO_CLIENT, TO_SERVER, save
 from tests.wire.pairs import HOST, WIRES, Wire, path, service
 
 SIZE_BYTES_MAX = 60_000
-"""Of a recorded conversation: what is larger is no use to a fuzzer."""
+"""The maximum size of a recorded conversation. Larger ones are of no use to a fuzzer."""
 
 
-class Relay:
-    """Listens, passes on, and remembers."""
+class RecordingProxy:
+    """A TCP proxy that records the traffic of one connection."""
 
     def __init__(self, port: int) -> None:
         self._target = port
@@ -35,18 +35,18 @@ class Relay:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Two directions at once, until both have ended."""
+        """Forward both directions until both are closed."""
         if self.conversation:
-            writer.close()  # One connection is a conversation.
+            writer.close()  # Only the first connection is recorded.
             return
-        there_reader, there_writer = await asyncio.open_connection(HOST, self._target)
+        server_reader, server_writer = await asyncio.open_connection(HOST, self._target)
         await asyncio.gather(
-            self._pass(TO_SERVER, reader, there_writer),
-            self._pass(TO_CLIENT, there_reader, writer),
+            self._forward(TO_SERVER, reader, server_writer),
+            self._forward(TO_CLIENT, server_reader, writer),
             return_exceptions=True,
         )
 
-    async def _pass(
+    async def _forward(
         self, direction: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
@@ -60,7 +60,7 @@ class Relay:
 
 @contextlib.asynccontextmanager
 async def recorded(wire: Wire, name: str) -> AsyncIterator[str]:
-    """The address of a relay before a server; what passes by becomes a file of the corpus."""
+    """Yield the address of a recording proxy for a new server, and save the traffic as a corpus file."""
     methods = Methods()
     server = wire.server()
     server.add_generic_rpc_handlers(
@@ -69,22 +69,22 @@ async def recorded(wire: Wire, name: str) -> AsyncIterator[str]:
     reflection.enable_server_reflection((reflection.SERVICE_NAME,), server)
     port = server.add_insecure_port(f"{HOST}:0")
     await server.start()
-    relay = Relay(port)
-    listening = await asyncio.start_server(relay.on_connection, HOST, 0)
+    proxy = RecordingProxy(port)
+    listening = await asyncio.start_server(proxy.on_connection, HOST, 0)
     try:
         yield f"{HOST}:{listening.sockets[0].getsockname()[1]}"
-        await asyncio.sleep(0.1)  # The last acknowledgements pass by.
+        await asyncio.sleep(0.1)  # Let the last acknowledgements pass through the proxy.
     finally:
         listening.close()
         await server.stop(None)
-    size = sum(len(data) for _, data in relay.conversation)
+    size = sum(len(data) for _, data in proxy.conversation)
     if 0 < size <= SIZE_BYTES_MAX:
-        save(CORPUS / f"{name}.bin", relay.conversation)
+        save(CORPUS / f"{name}.bin", proxy.conversation)
     print(f"{name}: {size} bytes{'' if size <= SIZE_BYTES_MAX else ', too large to keep'}")
 
 
 async def unary(channel: Any) -> None:
-    """One after the other, and some at once."""
+    """Make unary calls, first sequentially and then concurrently."""
     call = channel.unary_unary(path("Echo"))
     for size in (0, 5, 300):
         await call(bytes(size), timeout=5, metadata=(("key", "value"), ("key-bin", b"\x00\x01")))
@@ -92,14 +92,14 @@ async def unary(channel: Any) -> None:
 
 
 async def failing(channel: Any) -> None:
-    """Statuses of all sorts."""
+    """Make calls that end with different error statuses."""
     for method, extra in (("Fail", {}), ("Nothing", {}), ("Wait", {"timeout": 0.05})):
         with contextlib.suppress(grpc.aio.AioRpcError):
             await channel.unary_unary(path(method))(b"x", **extra)
 
 
 async def streaming(channel: Any) -> None:
-    """Streams in both directions."""
+    """Make a client-streaming call and a bidirectional one."""
 
     async def requests() -> AsyncIterator[bytes]:
         for number in range(5):
@@ -110,18 +110,18 @@ async def streaming(channel: Any) -> None:
 
 
 async def large(channel: Any) -> None:
-    """More than a frame, and a window that is not reached."""
+    """Send a message that spans several frames but fits in the flow-control window."""
     await channel.unary_unary(path("Echo"))(bytes(range(256)) * 80)
 
 
 async def compressed(channel: Any) -> None:
-    """gzip and deflate."""
+    """Send messages compressed with gzip and with deflate."""
     for kind in (grpc.Compression.Gzip, grpc.Compression.Deflate):
         await channel.unary_unary(path("Echo"))(b"a" * 500, compression=kind)
 
 
 async def cancelled(channel: Any) -> None:
-    """A call that is given up, and one behind it."""
+    """Cancel a unary call and a streaming call, and then make another call."""
     call = channel.unary_unary(path("Wait"))(b"x")
     await asyncio.sleep(0.05)
     call.cancel()
@@ -133,7 +133,7 @@ async def cancelled(channel: Any) -> None:
 
 
 async def program(command: str, *arguments: str) -> None:
-    """Runs a client of somebody else."""
+    """Run an external client program if it is installed."""
     found = shutil.which(command) or shutil.which(command, path=str(Path(sys.executable).parent))
     if found is None:
         print(f"{command} is not installed")
@@ -145,15 +145,22 @@ async def program(command: str, *arguments: str) -> None:
 
 
 async def main() -> None:
-    """All of them."""
+    """Record every combination of client, server and scenario."""
     CORPUS.mkdir(parents=True, exist_ok=True)
-    plays: list[Callable[[Any], Awaitable[None]]] = [unary, failing, streaming, large, compressed, cancelled]
+    scenarios: list[Callable[[Any], Awaitable[None]]] = [
+        unary,
+        failing,
+        streaming,
+        large,
+        compressed,
+        cancelled,
+    ]
     for server in WIRES:
         for client in WIRES:
-            for play in plays:
-                name = f"{client.name}-to-{server.name}-{play.__name__}"
+            for scenario in scenarios:
+                name = f"{client.name}-to-{server.name}-{scenario.__name__}"
                 async with recorded(server, name) as target, client.insecure_channel(target) as channel:
-                    await play(channel)
+                    await scenario(channel)
         async with recorded(server, f"grpcurl-to-{server.name}") as target:
             await program("grpcurl", "-plaintext", target, "list")
         with tempfile.NamedTemporaryFile() as body:

@@ -1,4 +1,4 @@
-"""Runs the fuzz tests again and again with other examples, until the time is up or one fails: `make fuzz SECONDS=600`."""
+"""Runs the fuzz tests with new seeds until the time is up or a test fails: `make fuzz SECONDS=600`."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ HERE = Path(__file__).parent
 
 
 def main() -> int:
-    """The exit status of the first round that failed; 0, if none did."""
+    """Return the exit status of the first round that fails, or 0 if all pass."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz.run", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=60.0, help="no new round begins after so long")
+    parser.add_argument("--seconds", type=float, default=60.0, help="start no new round after this time")
     parser.add_argument(
-        "--factor", type=int, default=10, help="so many times the examples of CI in each round"
+        "--factor", type=int, default=10, help="run this many times as many examples as CI in each round"
     )
-    parser.add_argument("--seed", type=int, help="one round with the seed that a failed round printed")
-    parser.add_argument(
-        "-k", dest="keyword", default="fuzz", help="only tests with this in their names, as pytest's -k"
-    )
+    parser.add_argument("--seed", type=int, help="replay one round with the seed that it printed")
+    parser.add_argument("-k", dest="keyword", default="fuzz", help="select tests by name, like pytest's -k")
     options = parser.parse_args()
     until = time.monotonic() + options.seconds
     while True:

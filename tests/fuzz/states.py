@@ -1,4 +1,4 @@
-"""A shard's real rows, of all kinds, as a node stored them: what is damaged in the tests of rows and snapshots."""
+"""A shard's stored rows of every kind, which the row and snapshot fuzz tests corrupt."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ SHARD = 0
 
 
 def _commands() -> list[Command]:
-    """Puts, deletes, clients' names, eventual writes of two origins, transactions under way and ended."""
+    """Return commands that produce every kind of row.
+
+    They include puts, a delete, a request id, eventual writes from two origins, and both prepared and
+    resolved transactions.
+    """
     txn = [two_phase_commit_pb2.TransactionId(start=n, id=bytes([n]) * 16) for n in range(1, 5)]
     put = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"t%d" % n, value=b"in %d" % n)) for n in range(4)]
     prepare = [
@@ -49,7 +53,7 @@ def _commands() -> list[Command]:
         Command(delete=replication_pb2.DeleteCommand(key=b"k2")),
         Command(put=replication_pb2.PutCommand(key=b"named", value=b"once"), request=name),
         Command(sequence=replication_pb2.SequenceCommand(writes=[*writes, late])),
-        *(Command(prepare=one) for one in prepare),
+        *(Command(prepare=command) for command in prepare),
         Command(sequence=replication_pb2.SequenceCommand(writes=[locked])),
         Command(decide=replication_pb2.DecideCommand(transaction=txn[1], commit=True, succeeded=True)),
         Command(decide=replication_pb2.DecideCommand(transaction=txn[2], commit=False)),
@@ -59,7 +63,7 @@ def _commands() -> list[Command]:
 
 @functools.cache
 def rows() -> tuple[tuple[bytes, bytes], ...]:
-    """All rows of the shard after these commands, in order."""
+    """Return the shard's rows in key order after applying `_commands()`."""
     store = MemoryStore(random.Random(0))
     table = Table(SHARD, store)
     machine = StateMachine(table)
@@ -75,8 +79,8 @@ def rows() -> tuple[tuple[bytes, bytes], ...]:
     return found
 
 
-def store_of(these: list[tuple[bytes, bytes]] | tuple[tuple[bytes, bytes], ...]) -> MemoryStore:
-    """A store with these rows in the shard."""
+def store_of(shard_rows: list[tuple[bytes, bytes]] | tuple[tuple[bytes, bytes], ...]) -> MemoryStore:
+    """Return a store whose shard contains the given rows."""
     store = MemoryStore(random.Random(0))
-    store.commit({SHARD: these})
+    store.commit({SHARD: shard_rows})
     return store

@@ -1,4 +1,4 @@
-"""Clients' requests, arbitrary: each is answered or refused, within bounds, and all replicas stay equal."""
+"""Fuzz tests of client requests: each must get a response or an error in time, and replicas must not diverge."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest
 from kvnode.routing import session
 from kvnode.shard.superseded import operation_id, parse_operation_id
-from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
+from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
 from tests.sim.cluster import simulated_cluster
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 
 def requests_of(file: Any, service: str) -> list[Any]:
-    """The request types of a service."""
+    """Return the request types of a service."""
     return [
         message_factory.GetMessageClass(method.input_type)
         for method in file.DESCRIPTOR.services_by_name[service].methods
@@ -31,7 +31,7 @@ def requests_of(file: Any, service: str) -> list[Any]:
 
 KV = requests_of(kv_pb2, "KV")
 ADMIN = requests_of(cluster_pb2, "Cluster")
-KV.remove(kv_pb2.WatchRequest)  # A stream, with a test of its own.
+KV.remove(kv_pb2.WatchRequest)  # Watch is a streaming call and has its own test.
 small = st.sampled_from((0, 0, 1, 2, 3))
 request_ids = messages(
     kv_pb2.RequestId,
@@ -75,21 +75,21 @@ requests = st.one_of(
 @pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), requests, st.integers(0, 3)), min_size=4, max_size=24))
 @fuzz(12)
-def test_clients_requests_that_are_arbitrary_leave_all_replicas_equal(
+def test_arbitrary_client_requests_leave_replicas_equal(
     sent: list[tuple[str, Any, int]],
 ) -> None:
-    """Every request of `KV`, through any node and after any number of hops: an answer or a documented error."""
+    """Every `KV` request gets a response or a documented error, on any node and with any hop count."""
 
     async def send(cluster: Cluster) -> None:
         for to, request, hops in sent:
             cluster.to_kv(to, request, hops)
             await cluster.world.sleep(0.002 * hops)
 
-    in_a_cluster(send)
+    run_in_cluster(send)
 
 
-# (An operator may remove nodes, which ends them: what stops nobody is asked here.)
-admin = st.sampled_from([one for one in ADMIN if one is not cluster_pb2.ChangeMembersRequest]).flatmap(
+# ChangeMembers is excluded because removing a node legitimately stops it.
+admin = st.sampled_from([item for item in ADMIN if item is not cluster_pb2.ChangeMembersRequest]).flatmap(
     lambda kind: messages(kind, {"shard": small, "to": st.sampled_from(NODES) | names})
 )
 
@@ -97,8 +97,8 @@ admin = st.sampled_from([one for one in ADMIN if one is not cluster_pb2.ChangeMe
 @pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), admin | requests), min_size=4, max_size=16))
 @fuzz(6)
-def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str, Any]]) -> None:
-    """Every request of `Cluster`, between clients' requests: an answer or a documented error."""
+def test_arbitrary_admin_requests_stop_no_node(sent: list[tuple[str, Any]]) -> None:
+    """Every `Cluster` request, interleaved with client requests, gets a response or a documented error."""
 
     async def send(cluster: Cluster) -> None:
         for to, request in sent:
@@ -125,7 +125,7 @@ def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str,
             cluster.spawn(to, request, handlers[request.DESCRIPTOR.name])
             await cluster.world.sleep(0.01)
 
-    in_a_cluster(send)
+    run_in_cluster(send)
 
 
 tokens = st.binary(max_size=200) | messages(kv_pb2.SessionToken).map(lambda token: token.SerializeToString())
@@ -152,8 +152,8 @@ watches = messages(kv_pb2.WatchRequest) | st.builds(
     sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24)
 )
 @fuzz(10)
-def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tuple[Any, bytes]]) -> None:
-    """At a node that holds one shard of two, between writes."""
+def test_arbitrary_watches_stop_no_node_and_do_not_leak(sent: list[tuple[Any, bytes]]) -> None:
+    """The watches are opened between writes, on a node that hosts one of the two shards."""
 
     async def send() -> None:
         name = next(name for name in simulated.nodes if len(simulated.node(name).replicas) == 1)
@@ -177,20 +177,20 @@ def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tup
 @pytest.mark.slow
 @given(parts=st.lists(tokens, max_size=4))
 @fuzz(200)
-def test_session_tokens_of_arbitrary_bytes_are_tokens_or_refused(parts: list[bytes]) -> None:
-    """Any bytes are a token or `InvalidRequest`; what joins tokens says no less than each of them."""
+def test_arbitrary_session_tokens_are_decoded_or_rejected(parts: list[bytes]) -> None:
+    """Decoding raises only `InvalidRequest`, and a merged token is at least as new as each of its parts."""
     try:
-        said = [one for part in parts for one in session.decode(part).positions]
+        decoded = [item for part in parts for item in session.decode(part).positions]
     except InvalidRequest:
         return
     joined = session.decode(session.joined(parts))
     shards = [position.shard for position in joined.positions]
     assert len(shards) == len(dict.fromkeys(shards))
-    for one in said:
-        known = session.position(joined, one.shard)
+    for item in decoded:
+        known = session.position(joined, item.shard)
         assert known is not None
-        assert known.revision >= one.revision
-        assert known.hlc >= one.hlc
+        assert known.revision >= item.revision
+        assert known.hlc >= item.hlc
 
 
 @given(
@@ -199,8 +199,8 @@ def test_session_tokens_of_arbitrary_bytes_are_tokens_or_refused(parts: list[byt
 )
 @example(text="1." + "n1" + "." + "9" * 5000 + ".1")
 @fuzz(300)
-def test_operation_ids_of_arbitrary_text_are_ids_or_refused(text: str) -> None:
-    """Any text is the id of an operation, written in its one way, or a ValueError, which validation turns into a refusal."""
+def test_arbitrary_operation_ids_round_trip_or_raise_value_error(text: str) -> None:
+    """An operation id has only one spelling. Request validation turns the ValueError into a rejection."""
     try:
         shard, origin, sequence = parse_operation_id(text)
     except ValueError:

@@ -1,7 +1,8 @@
-"""The log under damage: recovery returns what was written, or all but a torn last frame, or says where it is corrupt.
+"""Fuzz tests of WAL recovery from corrupt files.
 
-Which damage nobody can tell from a torn tail follows from `kvnode.storage.frame`, and is stated here as `may_be_torn`; every
-bit of a small log is tried.
+Recovery must return everything that was written, drop only a torn last frame, or report where the WAL is
+corrupt. `may_be_torn` states which corruption is indistinguishable from a torn write, as follows from
+`kvnode.storage.frame`. Every bit of a small WAL is tested.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ BATCHES: Sequence[Sequence[Record]] = (
 
 
 def written(log_id: int = 1, batches: Sequence[Sequence[Record]] = BATCHES) -> dict[str, bytes]:
-    """The files of a log with these batches, one frame each."""
+    """Return the files of a WAL that contains `batches`, one per frame."""
     disk = SimulatedDisk(random.Random(log_id))
     log = Wal(disk, SEGMENT_SIZE_BYTES)
     assert not list(log.recover())
@@ -47,7 +48,7 @@ LAST_NAME = max(FILES)
 
 
 def disk_of(files: dict[str, bytes]) -> SimulatedDisk:
-    """A disk with exactly these files, durably."""
+    """Return a disk that durably contains exactly these files."""
     disk = SimulatedDisk(random.Random(0))
     for name, data in files.items():
         disk.preallocate(name, len(data))
@@ -58,9 +59,10 @@ def disk_of(files: dict[str, bytes]) -> SimulatedDisk:
 
 
 def recovered(files: dict[str, bytes]) -> int | Corrupt:
-    """How many batches are recovered, which must be exactly those that were written; or the error, which must name the place.
+    """Recover a WAL from `files`, and return the number of batches recovered or the `Corrupt` error.
 
-    After `Corrupt` nothing has changed on the disk; after a success the log takes a batch, and another recovery finds it.
+    An error must name the file and offset, and leave the disk unchanged. A successful recovery must return a
+    prefix of the written batches, and a batch written afterwards must survive another recovery.
     """
     disk = disk_of(files)
     log = Wal(disk, SEGMENT_SIZE_BYTES)
@@ -87,7 +89,7 @@ def recovered(files: dict[str, bytes]) -> int | Corrupt:
 
 
 def last_frame() -> tuple[int, int]:
-    """Where the last frame begins and ends in the last segment."""
+    """Return the start and end offsets of the last frame in the last segment."""
     data = FILES[LAST_NAME]
     offset = 0
     while True:
@@ -100,8 +102,11 @@ def last_frame() -> tuple[int, int]:
 
 
 def may_be_torn(bit: int) -> bool:
-    """Whether this flipped bit of the last segment's last frame cannot be told from a write that never finished: it was
-    the only one that was set in its sector, which now reads as if it had never been written."""
+    """Return whether flipping this bit of the last segment is indistinguishable from a torn write.
+
+    That is the case if the bit is in the last frame and is the only set bit of its sector, because the sector
+    then looks unwritten.
+    """
     begin, end = last_frame()
     at = bit // 8
     if not begin <= at < end:
@@ -111,7 +116,7 @@ def may_be_torn(bit: int) -> bool:
 
 
 def flipped(name: str, bit: int) -> dict[str, bytes]:
-    """The files with one bit changed."""
+    """Return the files with one bit flipped."""
     data = bytearray(FILES[name])
     data[bit // 8] ^= 1 << bit % 8
     return {**FILES, name: bytes(data)}
@@ -119,9 +124,12 @@ def flipped(name: str, bit: int) -> dict[str, bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(FILES))
-def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> None:
-    """Every bit of what was written, one by one: corrupt, but for the bits of `may_be_torn`, which cost the last frame and no
-    more. Of what was never written, behind it, some: in the last segment such a bit costs nothing, in others it is noticed."""
+def test_wal_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> None:
+    """Every written bit is flipped in turn, and a flip that looks torn may lose only the last frame.
+
+    A sample of the bits after the written part is flipped too. Such a flip must be reported as corruption or,
+    in the last segment only, lose nothing.
+    """
     torn = 0
     data = FILES[name]
     end = frame.written_end(data)
@@ -132,7 +140,7 @@ def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> 
             torn += 1
         else:
             assert isinstance(outcome, Corrupt), f"bit {bit} of {name} went unnoticed: {outcome} batches"
-    assert torn == (name == LAST_NAME), "the log was made to have one such sector"
+    assert torn == (name == LAST_NAME), "the test data should have exactly one sector with a single set bit"
     for bit in range(end * 8, len(data) * 8, 41):
         outcome = recovered(flipped(name, bit))
         assert isinstance(outcome, Corrupt) or (outcome == len(BATCHES) and name == LAST_NAME), (
@@ -141,8 +149,8 @@ def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> 
 
 
 @st.composite
-def damaged(draw: st.DrawFn) -> dict[str, bytes]:
-    """The files after one to three accidents of different kinds."""
+def corrupt_files(draw: st.DrawFn) -> dict[str, bytes]:
+    """Draw the WAL's files with one to three corruptions."""
     files = {name: bytearray(data) for name, data in FILES.items()}
     for _ in range(draw(st.integers(1, 3))):
         data = files[draw(st.sampled_from(sorted(files)))]
@@ -177,17 +185,16 @@ def damaged(draw: st.DrawFn) -> dict[str, bytes]:
     return {name: bytes(data) for name, data in files.items()}
 
 
-@given(files=damaged())
+@given(files=corrupt_files())
 @fuzz(200)
-def test_log_with_several_accidents_recovers_a_prefix_or_is_corrupt(files: dict[str, bytes]) -> None:
-    """Whatever happened to its files, a log never returns anything but batches that were written, from the first on."""
+def test_wal_with_several_corruptions_recovers_a_prefix_or_is_corrupt(files: dict[str, bytes]) -> None:
     recovered(files)
 
 
 @given(sector=st.integers(0, 7), size=st.integers(1, 8), name=st.sampled_from(sorted(FILES)))
 @fuzz(60)
-def test_log_with_zeroed_sectors_loses_no_more_than_they_held(sector: int, size: int, name: str) -> None:
-    """Zeros within the last frame cost that frame; zeros that leave anything behind them are noticed."""
+def test_wal_with_zeroed_sectors_loses_at_most_the_last_frame(sector: int, size: int, name: str) -> None:
+    """Zeros in the last frame lose that frame. Zeros that are followed by data are reported as corruption."""
     begin = sector * SECTOR_SIZE_BYTES
     end = (sector + size) * SECTOR_SIZE_BYTES
     data = bytearray(FILES[name])
@@ -206,8 +213,8 @@ def test_log_with_zeroed_sectors_loses_no_more_than_they_held(sector: int, size:
 
 @given(names=st.permutations(sorted(FILES)), foreign=st.sampled_from(sorted(FILES)))
 @fuzz(20)
-def test_log_with_segments_of_another_log_or_place_is_corrupt(names: list[str], foreign: str) -> None:
-    """Segments that change places, or come from another log with the same numbers, are not taken for this one's."""
+def test_wal_with_reordered_or_foreign_segments_is_corrupt(names: list[str], foreign: str) -> None:
+    """A segment of another WAL is detected even if it has the same number."""
     swapped = dict(zip(sorted(FILES), (FILES[name] for name in names), strict=True))
     assert swapped == FILES or isinstance(recovered(swapped), Corrupt)
     spliced = {**FILES, foreign: OTHER_FILES[foreign]}
@@ -216,8 +223,7 @@ def test_log_with_segments_of_another_log_or_place_is_corrupt(names: list[str], 
 
 @given(data=st.binary(max_size=600), offset=st.integers(0, 3))
 @fuzz(200)
-def test_records_of_arbitrary_bytes_are_records_or_corrupt(data: bytes, offset: int) -> None:
-    """Bytes are records that encode to the same bytes again, or `Corrupt`; nothing else comes out."""
+def test_arbitrary_record_bytes_round_trip_or_raise_corrupt(data: bytes, offset: int) -> None:
     for decode in (records.decode, lambda body: records.decode_all(body, min(offset, len(body)), len(body))):
         try:
             found = decode(data)
@@ -233,13 +239,12 @@ def test_records_of_arbitrary_bytes_are_records_or_corrupt(data: bytes, offset: 
 
 @given(data=st.binary(max_size=4096), prefix=st.sampled_from((b"", frame.MAGIC)))
 @fuzz(100)
-def test_log_of_arbitrary_files_is_corrupt(data: bytes, prefix: bytes) -> None:
-    """A file that no log wrote is refused under a segment's name."""
+def test_wal_segment_of_arbitrary_bytes_is_corrupt(data: bytes, prefix: bytes) -> None:
     disk = disk_of({"log-0000000000000001": prefix + data})
     with pytest.raises(Corrupt):
         list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
 
 
 def test_profile_of_make_test_is_derandomized() -> None:
-    """Without `KVNODE_FUZZ_FACTOR` the same examples run each time."""
+    """Without `KVNODE_FUZZ_FACTOR`, every run uses the same examples."""
     assert fuzz(3).derandomize is not bool(FACTOR)

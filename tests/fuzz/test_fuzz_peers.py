@@ -1,4 +1,4 @@
-"""Peers' requests, arbitrary and authentic: each is answered or refused, no node stops, and the cluster stays whole."""
+"""Fuzz tests of peer requests: each must get a response or an error, and the cluster must stay healthy."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 from kvnode import cluster_version
-from tests.fuzz.byzantine_fields import without_lies
-from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
+from tests.fuzz.byzantine_fields import without_byzantine_fields
+from tests.fuzz.worlds import NODES, Cluster, run_in_cluster
 from tests.support.cluster_map import HISTORY
 from tests.support.hypothesis_profile import fuzz
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
@@ -34,13 +34,13 @@ REQUESTS: list[Any] = [
     for method in service.methods
     if method.name != "InstallSnapshot"
 ]
-"""Of every method of every peer service; snapshots come as a stream."""
+"""The request types of all peer services, except for the streaming InstallSnapshot."""
 requests = st.sampled_from(REQUESTS).flatmap(
     lambda kind: messages(kind, {"Message": st.just(message_pb2.Message())})
 )
 small = st.sampled_from((0, 1, 1, 1, 2, 2, 3, 4, 5, 8))
 terms = st.integers(0, 5).flatmap(lambda n: numbers_64 if n == 0 else small)
-"""Mostly what the small cluster has by then."""
+"""Terms and indexes, mostly in the range that the test cluster has reached."""
 parts = messages(
     two_phase_commit_pb2.TransactionPart,
     {
@@ -80,34 +80,34 @@ HEAVY = ("Append", "ReplicateEventual", "Prepare", "Decide", "Resolve", "Heartbe
 likely = st.sampled_from(
     [*REQUESTS, *(kind for kind in REQUESTS if kind.DESCRIPTOR.name.startswith(HEAVY) for _ in (1, 2))]
 ).flatmap(lambda kind: messages(kind, plausible))
-"""Closer to the truth: it gets further inside."""
-ways = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda way: way[0] != way[1])
+"""Requests with plausible fields, which pass more of the validation."""
+routes = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda route: route[0] != route[1])
 
 
 @pytest.mark.slow
 @given(
     sent=st.lists(
-        st.tuples(ways, likely | likely | requests, st.sampled_from((0.0, 0.01, 1.0))),
+        st.tuples(routes, likely | likely | requests, st.sampled_from((0.0, 0.01, 1.0))),
         min_size=4,
         max_size=24,
     )
 )
 @fuzz(12)
-def test_peers_requests_that_are_arbitrary_stop_nobody(
+def test_arbitrary_peer_requests_stop_no_node(
     sent: list[tuple[tuple[str, str], Any, float]],
 ) -> None:
-    """Requests from members, with the right envelope and any content, are answered or refused; the cluster stays whole."""
+    """Each request has a valid header from a member, and arbitrary content."""
 
     async def send(cluster: Cluster) -> None:
         for (sender, to), request, pause in sent:
-            request.message.CopyFrom(cluster.envelope(sender, to))
-            cluster.to_peer(to, without_lies(cluster.node(to), request))
+            request.message.CopyFrom(cluster.header(sender, to))
+            cluster.to_peer(to, without_byzantine_fields(cluster.node(to), request))
             await cluster.world.sleep(pause)
 
-    in_a_cluster(send)
+    run_in_cluster(send)
 
 
-envelopes = messages(
+headers = messages(
     message_pb2.Message,
     {
         "from_node": st.sampled_from(NODES) | names,
@@ -121,26 +121,26 @@ envelopes = messages(
 
 
 @pytest.mark.slow
-@given(sent=st.lists(st.tuples(st.sampled_from(NODES), envelopes, likely), min_size=1, max_size=12))
+@given(sent=st.lists(st.tuples(st.sampled_from(NODES), headers, likely), min_size=1, max_size=12))
 @fuzz(8)
-def test_peers_requests_with_any_envelope_stop_nobody(sent: list[tuple[str, Any, Any]]) -> None:
-    """Whoever a request says that it is from and for: strangers are refused, and nobody's place is taken by their word."""
+def test_peer_requests_with_arbitrary_headers_stop_no_node(sent: list[tuple[str, Any, Any]]) -> None:
+    """Requests from non-members must be rejected, and a forged header must not displace a member."""
 
     async def send(cluster: Cluster) -> None:
-        for to, envelope, request in sent:
-            request.message.CopyFrom(envelope)
-            cluster.to_peer(to, without_lies(cluster.node(to), request))
+        for to, header, request in sent:
+            request.message.CopyFrom(header)
+            cluster.to_peer(to, without_byzantine_fields(cluster.node(to), request))
             await cluster.world.sleep(0.01)
 
-    in_a_cluster(send)
+    run_in_cluster(send)
 
 
 @given(seed=st.integers(0, 2**32 - 1))
 @fuzz(2)
-def test_cluster_with_nothing_forged_passes_its_own_demands(seed: int) -> None:
-    """The plain cluster, with nothing sent, passes its own checks: they demand nothing impossible."""
+def test_cluster_checks_pass_without_forged_requests(seed: int) -> None:
+    """This control shows that a healthy cluster can satisfy the checks."""
 
-    async def nothing(cluster: Cluster) -> None:
+    async def send_valid_get(cluster: Cluster) -> None:
         cluster.to_kv("n2", kv_pb2.GetRequest(key=b"a"))
 
-    in_a_cluster(nothing, seed)
+    run_in_cluster(send_valid_get, seed)

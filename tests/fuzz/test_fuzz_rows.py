@@ -1,4 +1,4 @@
-"""Stored rows and records, damaged: `Corrupt`, and never another error; a snapshot of damaged rows is not a snapshot."""
+"""Fuzz tests of corrupt stored rows, records and snapshots, which may raise `Corrupt` but no other error."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ Rows = list[tuple[bytes, bytes]]
 
 
 @st.composite
-def damaged_rows(draw: st.DrawFn) -> Rows:
-    """The rows with one or two of them changed, by bits or altogether."""
+def corrupt_rows(draw: st.DrawFn) -> Rows:
+    """Draw the shard's rows with one or two of them corrupted."""
     found = list(ROWS)
     for _ in range(draw(st.integers(1, 2))):
         at = draw(st.integers(0, len(found) - 1))
@@ -53,7 +53,7 @@ def damaged_rows(draw: st.DrawFn) -> Rows:
 
 
 def read_all(found: Rows) -> StateMachine:
-    """Everything that a node reads of a shard: at the start, and for its clients."""
+    """Read everything that a node reads from a shard, at startup and for clients."""
     machine = StateMachine(Table(SHARD, store_of(found)))
     StateMachine.position(machine.table.get(META))
     for key, _ in found:
@@ -63,18 +63,17 @@ def read_all(found: Rows) -> StateMachine:
     return machine
 
 
-@given(found=damaged_rows())
+@given(found=corrupt_rows())
 @fuzz(300)
-def test_rows_that_are_damaged_are_read_or_corrupt(found: Rows) -> None:
-    """A node that starts on damaged rows, or reads one for a client, says `Corrupt` or reads them: nothing else happens."""
+def test_corrupt_rows_are_readable_or_raise_corrupt(found: Rows) -> None:
     with suppress(Corrupt):
         read_all(found)
 
 
-@given(found=damaged_rows())
+@given(found=corrupt_rows())
 @fuzz(300)
-def test_snapshot_of_damaged_rows_is_refused_or_can_be_read(found: Rows) -> None:
-    """What a snapshot's check lets through, a node can start on: nothing that it installs halts it."""
+def test_snapshot_with_corrupt_rows_is_rejected_or_readable(found: Rows) -> None:
+    """A snapshot that passes validation must not halt the node that installs it."""
     try:
         taken = list(checked(found, AT))
     except Corrupt:
@@ -86,9 +85,9 @@ def test_snapshot_of_damaged_rows_is_refused_or_can_be_read(found: Rows) -> None
 
 @given(data=st.data())
 @fuzz(150)
-def test_snapshot_with_rows_missing_repeated_or_out_of_order_is_refused(data: st.DataObject) -> None:
-    """All rows in their order, and no others: what is neither counted nor ordered cannot be missed unnoticed."""
-    # (The version of a deletion is not counted: it comes with its tombstone.)
+def test_snapshot_with_missing_duplicate_or_unordered_rows_is_rejected(data: st.DataObject) -> None:
+    """Only rows that the snapshot counts are removed, because the loss of other rows cannot be detected."""
+    # The version row of a deleted key is not counted, because it comes with a tombstone.
     counted = [
         at for at, (key, row) in enumerate(ROWS) if key[:1] in b"dtsm" and not (key[:1] == b"d" and row[0])
     ]
@@ -108,15 +107,14 @@ def test_snapshot_with_rows_missing_repeated_or_out_of_order_is_refused(data: st
         list(checked(found, AT))
 
 
-def test_snapshot_that_is_whole_is_taken_as_it_is() -> None:
-    """The check changes nothing, and demands nothing that real rows do not have."""
+def test_valid_snapshot_passes_validation_unchanged() -> None:
     assert tuple(checked(iter(ROWS), AT)) == ROWS
 
 
 @given(position=st.tuples(st.integers(0, 20), st.integers(0, 3)))
 @fuzz(20)
-def test_snapshot_of_another_position_is_refused(position: tuple[int, int]) -> None:
-    """The rows say which index and term they are the state of."""
+def test_snapshot_with_a_mismatched_position_is_rejected(position: tuple[int, int]) -> None:
+    """The rows record the index and term of the state that they hold."""
     if position != tuple(AT):
         with pytest.raises(Corrupt):
             list(checked(ROWS, Position(*position)))
@@ -124,8 +122,7 @@ def test_snapshot_of_another_position_is_refused(position: tuple[int, int]) -> N
 
 @given(size=st.integers(1, 300), cut=st.integers(0, 400), bit=st.integers(0, 3000))
 @fuzz(150)
-def test_chunks_that_are_damaged_are_rows_or_corrupt(size: int, cut: int, bit: int) -> None:
-    """A chunk is whole rows, or `Corrupt`; what comes out of a damaged one encodes to the damaged bytes."""
+def test_corrupt_chunks_round_trip_or_raise_corrupt(size: int, cut: int, bit: int) -> None:
     for chunk in encode_chunks(ROWS, size):
         changed = bytearray(chunk[:cut] if cut < len(chunk) else chunk)
         if bit // 8 < len(changed):
@@ -152,8 +149,8 @@ some_records = st.lists(
 
 @given(found=some_records)
 @fuzz(200)
-def test_records_that_no_node_wrote_are_replayed_or_corrupt(found: list[EntryRecord | NodeRecord]) -> None:
-    """Records with the right checksums and any content: recovery sorts them, or says `Corrupt`."""
+def test_arbitrary_wal_records_are_replayed_or_raise_corrupt(found: list[EntryRecord | NodeRecord]) -> None:
+    """The records stand for ones with valid checksums and arbitrary content."""
     try:
         recovered = replay(found)
         for shard in list(recovered.shards):
@@ -168,16 +165,16 @@ def test_records_that_no_node_wrote_are_replayed_or_corrupt(found: list[EntryRec
 
 @given(data=some_bytes)
 @fuzz(100)
-def test_identity_and_events_of_arbitrary_bytes_are_read_or_corrupt(data: bytes) -> None:
-    """The data directory's identity, and the events of both journals: stored and logged."""
+def test_arbitrary_identity_and_event_bytes_are_decoded_or_raise_corrupt(data: bytes) -> None:
+    """The events of both durable rings are tested as stored rows and as WAL records."""
 
-    def journal(kind: Kind, *where: object) -> None:
+    def load_ring(kind: Kind, *where: object) -> None:
         DurableRing(None, kind, *where)  # type: ignore[arg-type]
 
     for decode in (
         lambda: Identity.decode(data),
         *(
-            partial(journal, kind, *where)
+            partial(load_ring, kind, *where)
             for kind in (NODE_EVENTS, LEADERSHIPS)
             for where in (
                 ([(kind.row + bytes(8), data)],),

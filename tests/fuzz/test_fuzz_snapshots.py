@@ -1,4 +1,4 @@
-"""Snapshots on their way, damaged: refused with the old state whole; and the true one afterwards is taken."""
+"""Fuzz tests of corrupt snapshot streams, which a follower must reject without changing its state."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.snapshot import encode_chunks
-from tests.fuzz.worlds import Cluster, in_a_cluster
+from tests.fuzz.worlds import Cluster, run_in_cluster
 from tests.support.hypothesis_profile import fuzz
 
 CHUNK_SIZE_BYTES = 200
 SHARD = 0
 Part = replication_pb2.InstallSnapshotRequest
-Damage = tuple[str, int, int]
+Corruption = tuple[str, int, int]
 
-damages = st.tuples(
+corruptions = st.tuples(
     st.sampled_from(
         (
             "bit",
@@ -49,9 +49,9 @@ damages = st.tuples(
 )
 
 
-def damaged(parts: list[Part], damage: Damage) -> list[Part]:
-    """The stream with one thing wrong."""
-    kind, one, other = damage
+def corrupted(parts: list[Part], corruption: Corruption) -> list[Part]:
+    """Return a copy of the stream with one corruption."""
+    kind, one, other = corruption
     parts = [Part.FromString(part.SerializeToString()) for part in parts]
     part = parts[one % len(parts)]
     if kind == "bit":
@@ -72,9 +72,9 @@ def damaged(parts: list[Part], damage: Damage) -> list[Part]:
     elif kind == "done":
         parts[one % (len(parts) - 1)].done = True
     elif kind == "index":
-        _all(parts, last_index=(0, part.last_index + 1 + other, 2**64 - 1)[one % 3])
+        _set_on_all(parts, last_index=(0, part.last_index + 1 + other, 2**64 - 1)[one % 3])
     elif kind == "term":
-        _all(parts, last_term=part.last_term + 1 + other)
+        _set_on_all(parts, last_term=part.last_term + 1 + other)
     elif kind == "offset":
         part.offset = (part.offset + 1 + other) % 2**64
     elif kind == "garbage":
@@ -82,7 +82,7 @@ def damaged(parts: list[Part], damage: Damage) -> list[Part]:
     elif kind == "shard":
         part.shard = 2 + other
     elif kind == "leader":
-        _all(parts, term=(0, 2**63, 2**64 - 1)[one % 3])
+        _set_on_all(parts, term=(0, 2**63, 2**64 - 1)[one % 3])
     elif kind == "empty":
         parts = parts[:1]
         _with_data(parts[0], b"")
@@ -92,7 +92,7 @@ def damaged(parts: list[Part], damage: Damage) -> list[Part]:
     return parts
 
 
-def _all(parts: list[Part], **fields: int) -> None:
+def _set_on_all(parts: list[Part], **fields: int) -> None:
     for part in parts:
         for name, value in fields.items():
             setattr(part, name, value)
@@ -102,8 +102,8 @@ def _with_data(part: Part, data: bytes) -> None:
     part.data, part.crc32c = data, google_crc32c.value(data)
 
 
-async def stream_to(cluster: Cluster, parts: list[Part], wanted: list[bool]) -> None:
-    """A stream of parts arrives at n3, which says whether the snapshot is installed."""
+async def stream_to(cluster: Cluster, parts: list[Part], results: list[bool]) -> None:
+    """Stream `parts` to n3, and append to `results` whether n3 installed the snapshot."""
 
     async def stream() -> AsyncIterator[Part]:
         for part in parts:
@@ -112,25 +112,25 @@ async def stream_to(cluster: Cluster, parts: list[Part], wanted: list[bool]) -> 
 
     async def install(_: Any) -> None:
         response = await cluster.node("n3").endpoint.install_snapshot(stream())
-        wanted.append(response.success)
+        results.append(response.success)
 
     cluster.spawn("n3", kv_pb2.PutRequest(), install)
-    await cluster.answered()
+    await cluster.wait_for_responses()
 
 
 async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
-    """n3 is cut off with an older state; a snapshot of the leader's newer one, in many parts."""
+    """Partition n3 so that it falls behind, and return the leader's snapshot as a stream of several parts."""
     world = cluster.world
     for n in range(4):
         cluster.to_kv("n1", kv_pb2.PutRequest(key=b"a%d" % n, value=b"before" * 9))
-    await cluster.answered()
-    await cluster.demand_agreement()
+    await cluster.wait_for_responses()
+    await cluster.check_convergence()
     world.network.isolate("n3")
     await world.sleep(6.0)
     for n in range(behind):
         cluster.to_kv("n1", kv_pb2.PutRequest(key=b"a%d" % n, value=b"after" * 9))
         cluster.to_kv("n1", kv_pb2.DeleteRequest(key=b"gone%d" % n))
-    await cluster.answered()
+    await cluster.wait_for_responses()
     leader = next(name for name in ("n1", "n2") if cluster.node(name).replicas[SHARD].is_leader)
     node = cluster.node(leader)
     group = world.nodes[leader].group
@@ -151,7 +151,7 @@ async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
             data=chunk,
         )
         part.crc32c = google_crc32c.value(chunk)
-        part.message.CopyFrom(cluster.envelope(leader, "n3"))
+        part.message.CopyFrom(cluster.header(leader, "n3"))
         parts.append(part)
         offset += len(chunk)
     parts[-1].done = True
@@ -161,10 +161,12 @@ async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
 
 
 @pytest.mark.slow
-@given(these=st.lists(damages, min_size=1, max_size=12), behind=st.integers(3, 8))
+@given(cases=st.lists(corruptions, min_size=1, max_size=12), behind=st.integers(3, 8))
 @fuzz(6)
-def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage], behind: int) -> None:
-    """Streams with one thing wrong, one after the other, are all refused; the rows stay as they were; the true one is taken."""
+def test_corrupt_snapshots_are_rejected_and_leave_the_state_unchanged(
+    cases: list[Corruption], behind: int
+) -> None:
+    """After all the corrupt streams, the follower still installs the valid one."""
 
     async def send(cluster: Cluster) -> None:
         parts = await snapshot_of(cluster, behind)
@@ -172,15 +174,15 @@ def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage
         store = cluster.node("n3").store
         before = list(store.scan(SHARD, b"", None))
         applied = replica.applied
-        for damage in these:
+        for corruption in cases:
             installed: list[bool] = []
             try:
-                await stream_to(cluster, damaged(parts, damage), installed)
+                await stream_to(cluster, corrupted(parts, corruption), installed)
             except KvnodeError:
                 pass
-            assert installed in ([], [False]), f"{damage} was taken"
+            assert installed in ([], [False]), f"the snapshot with {corruption} was installed"
             assert (list(store.scan(SHARD, b"", None)), replica.applied) == (before, applied), (
-                f"{damage} changed the state"
+                f"{corruption} changed the state"
             )
         installed = []
         await stream_to(cluster, [*parts[:1], *parts], installed)
@@ -188,4 +190,4 @@ def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage
         assert replica.applied == parts[0].last_index
         cluster.world.network.heal()
 
-    in_a_cluster(send)
+    run_in_cluster(send)

@@ -1,6 +1,7 @@
-"""kvwire's server and client under bytes that nobody should send: recorded conversations with accidents, and made-up ones.
+"""Fuzz tests of kvwire's server and client, with mutated recordings and generated conversations.
 
-What is demanded stands in `wire_bench.py`. Findings are kept as files in `corpus/wire/` (`found-...`) and in the unit tests.
+`wire_bench.py` defines the invariants. Inputs that once failed are kept in `REGRESSIONS` and in the unit
+tests.
 """
 
 from __future__ import annotations
@@ -22,16 +23,17 @@ ECHO = h2.block(h2.request_fields("/wire.test.Service/Echo"))
 RECORDED = wire_corpus.names()
 
 
-@pytest.mark.parametrize("size", [1 << 20, 7], ids=["in one piece", "in many"])
+@pytest.mark.parametrize("size", [1 << 20, 7], ids=["one chunk", "small chunks"])
 @pytest.mark.parametrize(
     ("direction", "bench"),
     [(TO_SERVER, wire_bench.serve), (TO_CLIENT, wire_bench.ask)],
     ids=["server", "client"],
 )
-def test_wire_conversations_as_recorded_are_understood(direction: bytes, bench: Any, size: int) -> None:
-    """What real peers said to kvwire is no reason to close a connection, however it is cut.
+def test_wire_accepts_recorded_conversations(direction: bytes, bench: Any, size: int) -> None:
+    """What real peers sent to kvwire must not close the connection, however it is split into chunks.
 
-    (What they said to others is: it refers to header tables that kvwire does not grant.)
+    Traffic sent to other implementations is excluded, because it uses HPACK tables that kvwire does not
+    allow.
     """
     for name in [
         name
@@ -40,22 +42,22 @@ def test_wire_conversations_as_recorded_are_understood(direction: bytes, bench: 
     ]:
         data = wire_corpus.one_side(name, direction)[: 3_000 if size == 7 else None]
         script = [(data[at : at + size], True) for at in range(0, len(data), size)]
-        wire_bench.run(bench(script, is_sound=True))
+        wire_bench.run(bench(script, is_valid=True))
 
 
-FINDINGS = {
-    "a binary header that is not base64 was raised out of `receive`": (
+REGRESSIONS = {
+    "invalid base64 in a binary header raised out of `receive`": (
         TO_SERVER,
         h2.PREFACE + h2.settings() + h2.request(1, "/no/method", (("a-bin", "!!!"),), end=True),
     ),
-    "a padded block in parts was given back without its padding": (
+    "a padded, fragmented header block was released without its padding": (
         TO_SERVER,
         h2.PREFACE
         + h2.settings()
         + h2.frame(h2.HEADERS, h2.PADDED, 1, b"\x20" + ECHO + bytes(32))
         + h2.frame(h2.CONTINUATION, h2.END_HEADERS, 1),
     ),
-    "an :authority behind a beginning that was remembered was malformed": (
+    "an :authority after a cached header prefix was treated as malformed": (
         TO_SERVER,
         h2.PREFACE
         + h2.settings()
@@ -70,14 +72,14 @@ FINDINGS = {
             for fields in ([(":method", "POST"), (":scheme", "http"), (":path", "/wire.test.Service/Echo")],)
         ),
     ),
-    "readers of calls that were made again were forgotten": (TO_CLIENT, h2.settings() + h2.goaway(0)),
-    "writers that waited for a window were forgotten when their call ended unread": (
+    "readers of retried calls were not woken": (TO_CLIENT, h2.settings() + h2.goaway(0)),
+    "writers blocked on flow control were not woken when their call ended unread": (
         TO_CLIENT,
         h2.headers(7, h2.block([(":status", "200"), ("content-type", "application/grpc")]))
         + h2.data(7, h2.message(b"hello")),
     ),
-    "resets were sent behind a GOAWAY": (TO_CLIENT, h2.settings() + h2.headers(1, b"\xff", end=True)),
-    "the room of closed streams was given away behind a GOAWAY": (
+    "resets were sent after a GOAWAY": (TO_CLIENT, h2.settings() + h2.headers(1, b"\xff", end=True)),
+    "the window of closed streams was granted to others after a GOAWAY": (
         TO_SERVER,
         h2.PREFACE
         + h2.settings()
@@ -88,13 +90,13 @@ FINDINGS = {
         + h2.frame(h2.PUSH_PROMISE, 0, 1, bytes(4)),
     ),
 }
-"""Bytes that were once too much, cut down."""
+"""Minimized inputs that once exposed a bug, keyed by a description of the bug."""
 
 
-@pytest.mark.parametrize("name", FINDINGS)
-def test_wire_finding_of_former_times_stays_mended(name: str) -> None:
-    """Played in one piece and byte by byte."""
-    direction, data = FINDINGS[name]
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_wire_regression_input_passes(name: str) -> None:
+    """Each input is fed as one chunk and then byte by byte."""
+    direction, data = REGRESSIONS[name]
     for size in (len(data), 1):
         script = [(data[at : at + size], True) for at in range(0, len(data), size)]
         wire_bench.run(wire_bench.serve(script) if direction == TO_SERVER else wire_bench.ask(script))
@@ -104,16 +106,16 @@ def test_wire_finding_of_former_times_stays_mended(name: str) -> None:
 @pytest.mark.slow
 @fuzz(120)
 @given(wire_corpus.scripts(TO_SERVER))
-def test_wire_server_that_gets_any_bytes_stays_whole(script: list[tuple[bytes, bool]]) -> None:
-    """It answers, refuses or hangs up; afterwards nothing is left of it."""
+def test_wire_server_survives_arbitrary_bytes(script: list[tuple[bytes, bool]]) -> None:
+    """The server responds, rejects the call or closes the connection, and leaks nothing."""
     wire_bench.run(wire_bench.serve(script))
 
 
 @pytest.mark.slow
 @fuzz(120)
 @given(wire_corpus.scripts(TO_CLIENT))
-def test_wire_client_that_gets_any_bytes_ends_its_calls(script: list[tuple[bytes, bool]]) -> None:
-    """Each call gets a status, whatever the server says; nothing is left."""
+def test_wire_client_completes_every_call_on_arbitrary_bytes(script: list[tuple[bytes, bool]]) -> None:
+    """Every call ends with a status, and the client leaks nothing."""
     wire_bench.run(wire_bench.ask(script))
 
 
@@ -121,8 +123,7 @@ def test_wire_client_that_gets_any_bytes_ends_its_calls(script: list[tuple[bytes
 @pytest.mark.parametrize("direction", [TO_SERVER, TO_CLIENT], ids=["server", "client"])
 @fuzz(100)
 @given(st.data())
-def test_wire_bytes_that_are_cut_anywhere_mean_the_same(direction: bytes, data: st.DataObject) -> None:
-    """What a core says, delivers and holds depends on the bytes, not on the packets in which they came."""
+def test_wire_outcome_does_not_depend_on_chunk_boundaries(direction: bytes, data: st.DataObject) -> None:
     whole = data.draw(wire_corpus.conversations(direction))
     sizes = data.draw(st.lists(st.integers(1, 3_000), min_size=1, max_size=5))
     expected: Outcome = play(direction, whole, [len(whole) or 1])
@@ -132,7 +133,7 @@ def test_wire_bytes_that_are_cut_anywhere_mean_the_same(direction: bytes, data: 
 
 
 def test_wire_corpus_is_small_and_complete() -> None:
-    """Each pair of transports, and the programs that users have, are in it."""
+    """The corpus covers every pair of transports and the common command-line clients."""
     assert {
         f"{client}-to-{server}-unary" for client in ("grpcio", "kvwire") for server in ("grpcio", "kvwire")
     } <= {*RECORDED}

@@ -1,9 +1,11 @@
-"""kvwire's server and client on sockets of memory, fed with whatever bytes; and the demands on them meanwhile and afterwards.
+"""A harness that feeds arbitrary bytes to kvwire's server or client over in-memory sockets.
 
-- Nothing is raised into the event loop, by no bytes.
-- A connection goes on, or `closed` says why not; then it holds nothing and has no streams.
-- What is held, unread and granted stays within limits.py; what is sent consists of frames, within the peer's windows.
-- When the peer has hung up, every call ends, every handler has ended, and nothing is held.
+The harness checks these invariants:
+- No input raises an exception into the event loop.
+- A connection stays open, or `closed` gives the reason. A closed connection holds no memory and no streams.
+- Held, unread and granted bytes stay within `limits.py`. The output is valid frames within the peer's
+  windows.
+- After the peer disconnects, every call and handler ends and all memory is released.
 """
 
 from __future__ import annotations
@@ -26,23 +28,23 @@ from tests.wire.pairs import SERVICE, Context, service, stream_stream, stream_un
 
 STREAMS_MAX = 20
 MESSAGE_BYTES_MAX = 300_000
-"""Above the stream window, so that room is made for large ones."""
+"""Larger than the stream window, so that large messages need extra flow-control credit."""
 MEMORY_BYTES_MAX = 2_000_000
 OPTIONS = [
     ("grpc.max_concurrent_streams", STREAMS_MAX),
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
 ]
 WORK_PER_TURN = 8
-TURNS = 12
-"""Of the event loop, after each piece of bytes."""
-TURNS_MAX = 20_000
+ITERATIONS = 12
+"""The number of event loop iterations to run after each chunk of input."""
+ITERATIONS_MAX = 20_000
 ENDED_WITHIN_S = 1.0
 ALLOWED = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError, asyncio.CancelledError)
-"""How calls may end for their callers."""
+"""The exceptions that a call may raise to its caller."""
 
 
 class Peer(asyncio.Transport):
-    """A socket of memory: what the link writes is checked, and given up; what it reads comes from `feed`."""
+    """An in-memory transport that checks and discards the protocol's output, and takes its input from `feed`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, link: H2Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
@@ -53,14 +55,14 @@ class Peer(asyncio.Transport):
         self._high = 65_536
         self._buffered = 0
         self._waiting = b""
-        self.sent = Sent(frames.PREFACE if isinstance(link.connection, ClientConnection) else b"")
+        self.sent = OutputChecker(frames.PREFACE if isinstance(link.connection, ClientConnection) else b"")
         link.connection_made(self)
 
-    # What the link uses.
+    # Methods that the protocol calls.
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        assert not self._is_lost, "bytes are written to a socket that is closed"
-        assert not self._has_ended, "bytes are written behind their end"
+        assert not self._is_lost, "write to a closed socket"
+        assert not self._has_ended, "write after write_eof"
         self.sent.check(bytes(data))
         if not self.reads:
             self._buffered += len(data)
@@ -100,10 +102,10 @@ class Peer(asyncio.Transport):
         self._is_closing = True
         self._loop.call_soon(self.hang_up)
 
-    # What the test uses.
+    # Methods that the test calls.
 
     def feed(self, data: bytes) -> None:
-        """Bytes arrive, as soon as the link reads."""
+        """Deliver `data` to the protocol as soon as it is reading."""
         self._waiting += data
         self._deliver()
 
@@ -115,7 +117,7 @@ class Peer(asyncio.Transport):
             self.link.data_received(data)
 
     def set_reads(self, reads: bool) -> None:
-        """The peer reads what comes, or it does not."""
+        """Set whether the peer reads the protocol's output."""
         self.reads = reads
         if reads:
             self._buffered = 0
@@ -126,16 +128,17 @@ class Peer(asyncio.Transport):
                 self.link.resume_writing()
 
     def hang_up(self) -> None:
-        """The connection is gone."""
+        """Drop the connection."""
         if not self._is_lost:
             self._is_lost = self._is_closing = True
             self.link.connection_lost(None)
 
 
-class Sent:
-    """What a side sends: whole frames, and no more data than the most that its peer can have permitted.
+class OutputChecker:
+    """Checks that an endpoint sends valid frames, and no more data than its peer can have allowed.
 
-    What the peer sent may be nonsense, of which the side reads as much as it likes; every WINDOW_UPDATE and SETTINGS counts.
+    The peer's input may be invalid, and the endpoint may stop parsing it at any point. The upper bound
+    therefore counts every WINDOW_UPDATE and SETTINGS frame.
     """
 
     def __init__(self, preface: bytes) -> None:
@@ -147,7 +150,7 @@ class Sent:
         self.goaway: int | None = None
 
     def on_received(self, data: bytes) -> None:
-        """The peer's bytes."""
+        """Record the flow-control credit that the peer's bytes grant."""
         for kind, flags, number, payload in self._received.feed(data):
             if kind == frames.WINDOW_UPDATE and len(payload) == 4:
                 stream = number & frames.STREAM_ID_MAX
@@ -160,12 +163,12 @@ class Sent:
                 self._initial = max([self._initial, *sizes])
 
     def check(self, data: bytes) -> None:
-        """The side's bytes."""
+        """Check bytes that the endpoint sent."""
         for kind, _, stream, payload in self._frames.feed(data):
             assert self.goaway in (None, frames.NO_ERROR), (
-                "a frame behind the GOAWAY that ended the connection"
+                "a frame was sent after the GOAWAY that ended the connection"
             )
-            assert kind <= frames.CONTINUATION, f"a frame of kind {kind}"
+            assert kind <= frames.CONTINUATION, f"unknown frame type {kind}"
             if kind == frames.GOAWAY:
                 self.goaway = int.from_bytes(payload[4:8], "big")
             elif kind == frames.WINDOW_UPDATE:
@@ -174,14 +177,14 @@ class Sent:
                 for key, first in ((0, frames.WINDOW_DEFAULT), (stream, self._initial)):
                     self._data[key] = self._data.get(key, 0) + len(payload)
                     assert self._data[key] <= first + self._updates.get(key, 0), (
-                        f"more data than the window of {key}"
+                        f"data exceeds the flow-control window of stream {key}"
                     )
 
 
 def check(connection: Connection[Any], streams_max: int = STREAMS_MAX) -> None:
-    """The invariants of a connection, between two turns."""
+    """Check a connection's invariants between two event loop iterations."""
     if connection.closed is not None:
-        assert connection.held == 0, "a closed connection holds something"
+        assert connection.held == 0, "a closed connection still holds memory"
         assert not connection.streams, "a closed connection has streams"
         assert not connection.has_more
         return
@@ -200,24 +203,23 @@ def check(connection: Connection[Any], streams_max: int = STREAMS_MAX) -> None:
         assert stream.send_window <= frames.WINDOW_MAX
 
 
-async def turns(count: int = TURNS) -> None:
-    """Some turns of the event loop."""
+async def run_iterations(count: int = ITERATIONS) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def looked_at(connection: Connection[Any]) -> None:
-    """Turns of the event loop until all that came was looked at, and some more."""
-    for _ in range(TURNS_MAX):
+async def process_input(connection: Connection[Any]) -> None:
+    """Run the event loop until the connection has processed all its input, and for a few more iterations."""
+    for _ in range(ITERATIONS_MAX):
         if not connection.has_more:
             break
         await asyncio.sleep(0)
-    assert not connection.has_more, "bytes that nobody looks at"
-    await turns()
+    assert not connection.has_more, "the connection never processed its remaining input"
+    await run_iterations()
 
 
 class Methods:
-    """A method for each state that a call can be in."""
+    """RPC handlers that together put calls into every possible state."""
 
     async def echo(self, request: bytes, context: Context) -> bytes:
         return request
@@ -263,7 +265,7 @@ NAMES = {
 
 
 class Loop(asyncio.SelectorEventLoop):
-    """An event loop whose connections are `Peer`s, and which remembers what was raised into it."""
+    """An event loop that connects to in-memory `Peer` transports and records unhandled exceptions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -272,14 +274,17 @@ class Loop(asyncio.SelectorEventLoop):
         self.set_exception_handler(lambda _, context: self.raised.append(context))
 
     async def create_connection(self, factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:  # type: ignore[override]
-        """No socket."""
+        """Connect the protocol to a new `Peer` instead of a socket."""
         peer = Peer(self, factory())
         self.peers.append(peer)
         return peer, peer.link
 
 
 def run(example: Coroutine[Any, Any, None]) -> None:
-    """Plays an example on a new loop with a virtual clock and short turns. An exception that reaches the loop fails it."""
+    """Run an example on a new event loop, with a virtual clock and a small work budget per iteration.
+
+    The example fails if it leaks a task or an exception reaches the loop.
+    """
     loop = Loop()
     work = limits.WORK_PER_TURN_MAX
     limits.WORK_PER_TURN_MAX = WORK_PER_TURN
@@ -287,22 +292,22 @@ def run(example: Coroutine[Any, Any, None]) -> None:
         with VirtualClock(loop).installed():
             loop.run_until_complete(example)
         left = asyncio.all_tasks(loop)
-        assert not left, f"tasks that nobody ended: {left}"
+        assert not left, f"leaked tasks: {left}"
         assert not loop.raised, loop.raised
     finally:
         limits.WORK_PER_TURN_MAX = work
-        for task in asyncio.all_tasks(loop):  # (After a failure.)
+        for task in asyncio.all_tasks(loop):  # Tasks remain only after a failure.
             task.cancel()
         loop.run_until_complete(asyncio.sleep(0))
         loop.close()
 
 
 Script = Iterable[tuple[bytes, bool]]
-"""Pieces of bytes that arrive, and whether the peer reads from then on."""
+"""Chunks of input, each with a flag that says whether the peer reads from then on."""
 
 
-async def serve(script: Script, is_sound: bool = False) -> None:
-    """A kvwire server gets these bytes from a client; sound ones must not make it close the connection."""
+async def serve(script: Script, is_valid: bool = False) -> None:
+    """Feed a client's bytes to a kvwire server. If `is_valid`, they must not break the connection."""
     loop: Any = asyncio.get_running_loop()
     server = kvwire.server(options=OPTIONS)
     methods = Methods()
@@ -317,62 +322,64 @@ async def serve(script: Script, is_sound: bool = False) -> None:
         peer.set_reads(reads)
         peer.feed(data)
         check(connection)
-        await looked_at(connection)
+        await process_input(connection)
         check(connection)
         assert server._memory.held == connection.held <= MEMORY_BYTES_MAX
         assert server.in_flight <= STREAMS_MAX
         if peer.is_closing():
             break
-    assert not is_sound or connection.broken is None, connection.broken
+    assert not is_valid or connection.broken is None, connection.broken
     peer.hang_up()
     check(connection)
     assert (server.in_flight, server._memory.held, len(server._links)) == (0, 0, 0)
-    await _ended()
+    await _check_tasks_end()
     await server.stop(None)
 
 
-async def _ended() -> None:
+async def _check_tasks_end() -> None:
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
     if tasks:
-        await turns(3)
+        await run_iterations(3)
         _, late = await asyncio.wait(tasks, timeout=ENDED_WITHIN_S)
         assert not late, f"handlers or calls that never end: {late}"
 
 
-async def ask(script: Script, is_sound: bool = False) -> None:
-    """A kvwire client with calls of each kind gets these bytes from a server; sound ones must not make it hang up."""
+async def ask(script: Script, is_valid: bool = False) -> None:
+    """Feed a server's bytes to a kvwire client that has calls of every kind in flight.
+
+    If `is_valid`, the bytes must not break the connection.
+    """
     loop: Any = asyncio.get_running_loop()
     channel = kvwire.insecure_channel("127.0.0.1:1", options=OPTIONS)
     at_the_end = asyncio.Event()
-    asking = [asyncio.ensure_future(_outcome(call)) for call in _calls(channel, at_the_end)]
-    await turns()
+    calls = [asyncio.ensure_future(_outcome(call)) for call in _calls(channel, at_the_end)]
+    await run_iterations()
     peer: Peer = loop.peers[0]
     connection = peer.link.connection
-    for data, reads in itertools.chain(
-        [(frames.settings(()), True)], script
-    ):  # Calls begin when the server has greeted.
+    # The calls start only after the server's SETTINGS frame.
+    for data, reads in itertools.chain([(frames.settings(()), True)], script):
         peer.set_reads(reads)
         peer.feed(data)
         check(connection)
-        await looked_at(connection)
+        await process_input(connection)
         check(connection)
         if peer.is_closing():
             break
-    assert not is_sound or connection.broken is None, connection.broken
+    assert not is_valid or connection.broken is None, connection.broken
     peer.hang_up()
     check(connection)
-    await turns()
+    await run_iterations()
     at_the_end.set()
     await channel.close()
     for other in loop.peers:
         other.hang_up()
         check(other.link.connection)
-    await turns(50)  # There is no thread and no timer that they could wait for.
-    late = [task for task in asking if not task.done()]
+    await run_iterations(50)  # The calls cannot be waiting for a thread or a timer.
+    late = [task for task in calls if not task.done()]
     assert not late, f"calls that never end: {late}"
-    for outcome in asking:
+    for outcome in calls:
         outcome.result()
-    await _ended()
+    await _check_tasks_end()
 
 
 def _calls(channel: Any, at_the_end: asyncio.Event) -> Iterator[Coroutine[Any, Any, Any]]:
@@ -413,8 +420,8 @@ async def _outcome(call: Coroutine[Any, Any, Any]) -> None:
     try:
         await call
     except ALLOWED as error:
-        is_whole = not isinstance(error, grpc.aio.AioRpcError) or (
+        is_complete = not isinstance(error, grpc.aio.AioRpcError) or (
             isinstance(error.code(), grpc.StatusCode) and isinstance(error.details(), str)
         )
-        if not is_whole:
-            raise AssertionError(f"an error without a code or a text: {error!r}") from error
+        if not is_complete:
+            raise AssertionError(f"an error without a status code or details: {error!r}") from error

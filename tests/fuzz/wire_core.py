@@ -1,4 +1,4 @@
-"""A core of either role, fed with bytes in any pieces: what comes of it, for comparing."""
+"""Feeds bytes in chunks of any size to a kvwire connection core, and returns an outcome to compare."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CALLS = 10
 
 
 class Outcome(NamedTuple):
-    """Everything that must not depend on how bytes were cut."""
+    """The results that must not depend on how the input was split into chunks."""
 
     closed: str | None
     output: bytes
@@ -28,7 +28,7 @@ class Outcome(NamedTuple):
 
 
 class EchoStream(cores.ServedStream):
-    """Sends back what it gets, at once; reads nothing of streams whose id is a multiple of five."""
+    """A server stream that echoes each message, except that it never reads if its id is a multiple of five."""
 
     def __init__(
         self, connection: ServerConnection, stream_id: int, delivered: list[tuple[int, bytes]]
@@ -37,14 +37,12 @@ class EchoStream(cores.ServedStream):
         self._delivered = delivered
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
-        """Answers the headers."""
         super().on_request(head, ended)
         self.answer_head()
         if ended:
             self.answer_end()
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """Answers the message."""
         super().on_message(compressed, message)
         self._delivered.append((self.id, message))
         if self.id % 5 and not self.is_closed:
@@ -52,20 +50,18 @@ class EchoStream(cores.ServedStream):
             self.send(message)
 
     def on_end(self) -> None:
-        """Answers the end."""
         super().on_end()
         self.answer_end()
 
 
 class ReadingCaller(cores.Caller):
-    """Reads what it gets, at once."""
+    """A client call that reads each response immediately."""
 
     def __init__(self, delivered: list[tuple[int, bytes]]) -> None:
         super().__init__()
         self._delivered = delivered
 
     def on_message(self, compressed: int, message: bytes) -> None:
-        """A response."""
         super().on_message(compressed, message)
         assert self.stream is not None
         self._delivered.append((self.stream.id, message))
@@ -78,13 +74,13 @@ def _read(inbox: MessageQueue) -> None:
         reading = inbox.get()
         try:
             reading.send(None)
-            reading.send(None)  # (It gave others their turn.)
+            reading.send(None)  # The first step may only have yielded to other tasks.
         except StopIteration:
             pass
 
 
 def play(direction: bytes, data: bytes, sizes: Sequence[int]) -> Outcome:
-    """What a core makes of bytes that come in pieces of these sizes, one after the other and again."""
+    """Feed `data` to a new core in chunks whose sizes cycle through `sizes`, and return the outcome."""
     delivered: list[tuple[int, bytes]] = []
     output = b""
     core: Connection[Any]

@@ -1,7 +1,7 @@
-"""Conversations that real clients and servers had, and what may go wrong on the way.
+"""Recorded conversations between real clients and servers, and Hypothesis strategies that mutate them.
 
-The corpus is recorded anew by `python -m tests.fuzz.record_wire`. A file is a sequence of (">" or "<", four bytes of length,
-bytes): what the client and the server sent, in the order in which it passed by.
+`python -m tests.fuzz.record_wire` records the corpus. A file is a sequence of chunks in the order in which
+they were sent. Each has a direction (">" or "<"), a four-byte length and the data.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Pieces = list[bytes]
 
 
 def load(path: Path) -> list[tuple[bytes, bytes]]:
-    """(direction, bytes) of a recorded conversation."""
+    """Return a recorded conversation as (direction, bytes) pairs."""
     data = path.read_bytes()
     found = []
     at = 0
@@ -38,25 +38,25 @@ def load(path: Path) -> list[tuple[bytes, bytes]]:
 
 
 def save(path: Path, conversation: Sequence[tuple[bytes, bytes]]) -> None:
-    """Writes what `load` reads."""
+    """Write a conversation in the format that `load` reads."""
     path.write_bytes(
         b"".join(direction + struct.pack(">I", len(data)) + data for direction, data in conversation)
     )
 
 
 def names() -> list[str]:
-    """Of the recorded conversations."""
+    """Return the names of the recorded conversations."""
     return sorted(path.stem for path in CORPUS.glob("*.bin"))
 
 
 @cache
 def one_side(name: str, direction: bytes) -> bytes:
-    """All that one side sent."""
+    """Return all bytes that were sent in one direction of a conversation."""
     return b"".join(data for to, data in load(CORPUS / f"{name}.bin") if to == direction)
 
 
 def split(data: bytes) -> Pieces:
-    """The preface, if it is there, and the frames; bytes that make no frame are the last piece."""
+    """Split `data` into the preface, if present, and frames. Leftover bytes form the last piece."""
     pieces = []
     at = 0
     if data.startswith(frames.PREFACE):
@@ -69,7 +69,7 @@ def split(data: bytes) -> Pieces:
     return pieces
 
 
-# ---- what may go wrong ------------------------------------------------------------------------------------------------
+# ---- mutations ---------------------------------------------------------------------------------------------
 
 _boundaries = st.sampled_from(
     (0, 1, 2, 16_383, 16_384, 65_535, 262_144, 2**31 - 65_536, 2**31 - 1, 2**31, 2**32 - 1)
@@ -163,25 +163,25 @@ new_frames = st.one_of(
 """Frames of each kind, mostly well-formed."""
 
 
-def _changed(pieces: Pieces, place: int, change: tuple[str, int, bytes]) -> Pieces:
-    """One thing goes wrong."""
+def _changed(pieces: Pieces, position: int, change: tuple[str, int, bytes]) -> Pieces:
+    """Return the pieces with one mutation applied."""
     kind, number, extra = change
     if not pieces:
         return [extra]
-    place %= len(pieces)
-    piece = pieces[place]
+    position %= len(pieces)
+    piece = pieces[position]
     head = bytearray(piece[:9])
     payload = piece[9:]
     if kind == "insert":
-        return [*pieces[:place], extra, *pieces[place:]]
+        return [*pieces[:position], extra, *pieces[position:]]
     if kind == "drop":
-        return [*pieces[:place], *pieces[place + 1 :]]
+        return [*pieces[:position], *pieces[position + 1 :]]
     if kind == "repeat":
-        return [*pieces[: place + 1], *[piece] * (1 + number % 3), *pieces[place + 1 :]]
+        return [*pieces[: position + 1], *[piece] * (1 + number % 3), *pieces[position + 1 :]]
     if kind == "swap":
         other = number % len(pieces)
         pieces = list(pieces)
-        pieces[place], pieces[other] = pieces[other], pieces[place]
+        pieces[position], pieces[other] = pieces[other], pieces[position]
         return pieces
     if kind == "bit" and piece:
         at = number % (8 * len(piece))
@@ -202,7 +202,7 @@ def _changed(pieces: Pieces, place: int, change: tuple[str, int, bytes]) -> Piec
         piece = (
             len(payload).to_bytes(4, "big")[1:] + bytes(head[3:]) + payload if len(payload) < 2**24 else piece
         )
-    return [*pieces[:place], piece, *pieces[place + 1 :]]
+    return [*pieces[:position], piece, *pieces[position + 1 :]]
 
 
 changes = st.one_of(
@@ -219,27 +219,27 @@ changes = st.one_of(
 
 
 def conversations(direction: bytes) -> st.SearchStrategy[bytes]:
-    """One side of a recorded conversation, in which some things went wrong; or one that was made up."""
+    """Return a strategy for one side of a recorded or generated conversation, with up to five mutations."""
 
-    def play(pieces: Pieces, accidents: list[tuple[int, tuple[str, int, bytes]]]) -> bytes:
-        for place, change in accidents:
-            pieces = _changed(pieces, place, change)
+    def mutate(pieces: Pieces, mutations: list[tuple[int, tuple[str, int, bytes]]]) -> bytes:
+        for position, change in mutations:
+            pieces = _changed(pieces, position, change)
         return b"".join(pieces)
 
     first = [frames.PREFACE] if direction == TO_SERVER else []
     begin = [*first, h2.settings(), h2.settings_ack()]
     recorded = st.sampled_from(names()).map(lambda name: split(one_side(name, direction)))
-    made_up = st.lists(new_frames, max_size=15).map(lambda parts: [*begin, *parts])
-    accidents = st.lists(st.tuples(st.integers(0, 200), changes), max_size=5)
-    return st.builds(play, st.one_of(recorded, made_up), accidents)
+    generated = st.lists(new_frames, max_size=15).map(lambda parts: [*begin, *parts])
+    mutations = st.lists(st.tuples(st.integers(0, 200), changes), max_size=5)
+    return st.builds(mutate, st.one_of(recorded, generated), mutations)
 
 
 def scripts(direction: bytes) -> st.SearchStrategy[list[tuple[bytes, bool]]]:
-    """The same in pieces, and whether the peer reads meanwhile."""
+    """Return a strategy for conversations split into chunks, each with a flag for whether the peer reads."""
 
     def cut(data: bytes, cuts: list[int], reads: list[bool]) -> list[tuple[bytes, bool]]:
-        places = sorted({0, len(data), *(place % (len(data) + 1) for place in cuts)})
-        pieces = [data[start:end] for start, end in itertools.pairwise(places)]
+        positions = sorted({0, len(data), *(position % (len(data) + 1) for position in cuts)})
+        pieces = [data[start:end] for start, end in itertools.pairwise(positions)]
         return [(piece, reads[number % len(reads)]) for number, piece in enumerate(pieces)]
 
     reads = st.one_of(st.just([True]), st.lists(st.booleans(), min_size=1, max_size=4))

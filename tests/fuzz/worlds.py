@@ -1,7 +1,7 @@
-"""A small healthy cluster in the simulated world, to which anything can be sent; afterwards it must be whole.
+"""A small simulated cluster that receives arbitrary requests and must be healthy afterwards.
 
-Owns: delivering requests to a node as its transport would, and the demands on the cluster afterwards. Never: decides what is
-sent. All checks of `tests.sim.world` run meanwhile: a node that stops by itself, or replicas that differ, are violations.
+This module delivers requests to a node as its transport would, and checks the cluster at the end. The checks
+of `tests.sim.world` run throughout, so a node that halts or replicas that diverge fail the test.
 """
 
 from __future__ import annotations
@@ -23,44 +23,43 @@ from tests.sim.world import World, log_to
 
 NODES = ("n1", "n2", "n3")
 SHARDS = 2
-ANSWER_WITHIN_S = 60.0
-"""No handler may take longer, in virtual time: the longest deadline that a request of these tests has is 2 s."""
-SETTLE_WITHIN_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
+"""The time limit for a handler, in virtual seconds. The longest request deadline in these tests is 2 s."""
+SETTLE_TIMEOUT_S = 60.0
 STEPS_MAX = 400_000
-"""Callbacks that an example may take: bounded work."""
+"""The maximum number of event loop callbacks in one example."""
 RESPONSE_SIZE_BYTES_MAX = 16 * 1024 * 1024
 
 
 class Cluster:
-    """Three nodes with two shards, each on all of them."""
+    """Three nodes that each host both shards."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
         self.world = World(
             loop, Trace(loop.time), nodes=len(NODES), shards=SHARDS, replication_factor=len(NODES)
         )
-        self.world.witness.transaction_promises.values_are_unique = (
-            False  # Arbitrary messages write what they like.
-        )
+        # Arbitrary requests may write the same value twice.
+        self.world.witness.transaction_promises.values_are_unique = False
         self.outcomes: Counter[str] = Counter()
         self._endpoint = self.world.network.endpoint("fuzz")
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        """Starts all nodes; every shard takes a write."""
+        """Start all nodes, and wait until every shard accepts a write."""
         log_to(self.world)
         for node in self.world.nodes.values():
             self.world.outside(0.0, node.start)
-        await self.demand_writes()
+        await self.check_writes()
 
     def node(self, name: str) -> Node:
-        """The running node."""
+        """Return the node, which must be running."""
         node = self.world.nodes[name].node
-        assert node is not None, f"{name} does not run: {self.world.violations}"
+        assert node is not None, f"{name} is not running: {self.world.violations}"
         return node
 
-    def envelope(self, sender: str, to: str) -> message_pb2.Message:
-        """The authentic envelope of a peer's message."""
+    def header(self, sender: str, to: str) -> message_pb2.Message:
+        """Return a valid header for a peer message from `sender` to `to`."""
         peer = self.node(sender)
         return message_pb2.Message(
             id=1,
@@ -74,21 +73,21 @@ class Cluster:
             from_uid=peer.identity.uid,
         )
 
-    # ---- sending ----------------------------------------------------------------------------------------------------
+    # ---- sending -------------------------------------------------------------------------------------------
 
     def to_peer(self, to: str, request: Any) -> None:
-        """A peer's request arrives at a node."""
+        """Deliver a peer request to a node."""
         self._spawn(to, request, self.node(to).endpoint.handle)
 
     def to_kv(self, to: str, request: Any, hops: int = 0) -> None:
-        """A client's request arrives at a node."""
+        """Deliver a client request to a node."""
         node = self.node(to)
         self._spawn(
             to, request, lambda one: node.kv.dispatch(one, RequestContext(self.loop.time() + 2.0, hops))
         )
 
     def spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
-        """Anything arrives at a node."""
+        """Run `handler(request)` as a task of the node `to`."""
         self._spawn(to, request, handler)
 
     def _spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
@@ -111,38 +110,40 @@ class Cluster:
         if response is not None:
             assert len(response.SerializeToString()) < RESPONSE_SIZE_BYTES_MAX
 
-    async def answered(self) -> None:
-        """Everything that was sent ends, with an answer or a documented error. Raises whatever else ended it."""
+    async def wait_for_responses(self) -> None:
+        """Wait until every request has a response or a documented error, and raise any other exception."""
         tasks = self._tasks
         self._tasks = []
         if not tasks:
             return
-        _, late = await asyncio.wait(tasks, timeout=ANSWER_WITHIN_S)
-        assert not late, f"no end after {ANSWER_WITHIN_S} s: {late}"
+        _, late = await asyncio.wait(tasks, timeout=RESPONSE_TIMEOUT_S)
+        assert not late, f"requests still running after {RESPONSE_TIMEOUT_S} s: {late}"
         for task in tasks:
             task.result()
 
-    # ---- the demands ------------------------------------------------------------------------------------------------
+    # ---- checks --------------------------------------------------------------------------------------------
 
-    async def demand_writes(self) -> None:
-        """Every shard takes a strong write."""
+    async def check_writes(self) -> None:
+        """Wait until every shard accepts a strong write."""
         for shard in range(SHARDS):
             key = next(key for n in range(100) if shard_of(key := b"alive%d" % n, SHARDS) == shard)
-            await self._until(lambda key=key: self._written(key), f"a strong write of shard {shard}")  # type: ignore[misc]
+            await self._until(lambda key=key: self._try_write(key), f"a strong write of shard {shard}")  # type: ignore[misc]
 
-    async def _written(self, key: bytes) -> str:
+    async def _try_write(self, key: bytes) -> str:
         try:
             await self._endpoint.forward("n1", kv_pb2.PutRequest(key=key, value=b"yes"), 2.0, 0)
         except (KvnodeError, PeerUnreachable) as error:
             return str(error)
         return ""
 
-    async def demand_agreement(self) -> None:
-        """All replicas have applied the same and nothing is left under way; no check of the world has failed."""
-        await self._until(self._agreed, "agreement")
+    async def check_convergence(self) -> None:
+        """Wait until the replicas are equal and have no pending work, and check that no invariant was
+        violated.
+        """
+        await self._until(self._describe_divergence, "convergence")
         assert not self.world.violations, "\n".join(map(str, self.world.violations))
 
-    async def _agreed(self) -> str:
+    async def _describe_divergence(self) -> str:
         for shard in range(SHARDS):
             states = {}
             for name in NODES:
@@ -156,40 +157,45 @@ class Cluster:
                     or replica.waiting
                 ):
                     return (
-                        f"{name}, shard {shard}: {replica.holder.size} eventual writes held, "
+                        f"{name}, shard {shard}: {replica.holder.size} eventual writes pending, "
                         f"{list(machine.transactions.prepared)} prepared, {len(machine.waiting)} waiting"
                     )
                 if not raft.log.last_index == raft.commit == replica.applied:
-                    return f"{name}, shard {shard}: applied {replica.applied}, {raft.commit} of {raft.log.last_index} committed"
+                    return (
+                        f"{name}, shard {shard}: applied {replica.applied}, "
+                        f"{raft.commit} of {raft.log.last_index} committed"
+                    )
                 states[name] = (replica.applied, machine.state_hash)
             if len(set(states.values())) != 1:
                 return f"shard {shard}: {states}"
         return ""
 
     async def _until(self, missing: Callable[[], Awaitable[str]], what: str) -> None:
-        until = self.loop.time() + SETTLE_WITHIN_S
+        until = self.loop.time() + SETTLE_TIMEOUT_S
         while why := await missing():
             assert not self.world.violations, "\n".join(map(str, self.world.violations))
-            assert self.loop.time() < until, f"no {what}: {why}"
+            assert self.loop.time() < until, f"timed out waiting for {what}: {why}"
             await self.world.sleep(0.1)
 
 
-def in_a_cluster(test: Callable[[Cluster], Awaitable[None]], seed: int | str = 0) -> Cluster:
-    """Runs a coroutine in a fresh cluster; afterwards everything is answered, whole, and takes writes. A restart of all nodes
-    must find everything readable, too: what was stored is what can be recovered."""
+def run_in_cluster(test: Callable[[Cluster], Awaitable[None]], seed: int | str = 0) -> Cluster:
+    """Run `test` in a new cluster, and check that the cluster then accepts writes and converges.
+
+    The checks are repeated after a restart of all nodes, to show that everything stored can be recovered.
+    """
 
     async def main(loop: SimulatedLoop) -> Cluster:
         cluster = Cluster(loop)
         await cluster.start()
         await test(cluster)
-        await cluster.answered()
-        await cluster.demand_writes()
-        await cluster.demand_agreement()
+        await cluster.wait_for_responses()
+        await cluster.check_writes()
+        await cluster.check_convergence()
         for node in cluster.world.nodes.values():
             node.kill("at the end")
             node.start()
-        await cluster.demand_writes()
-        await cluster.demand_agreement()
+        await cluster.check_writes()
+        await cluster.check_convergence()
         cluster.world.over = True
         return cluster
 

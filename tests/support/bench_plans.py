@@ -1,4 +1,4 @@
-"""Plans for tests: small, and complete."""
+"""A small benchmark plan for tests."""
 
 from __future__ import annotations
 
@@ -41,5 +41,5 @@ SMALL = Plan(
 
 
 def plan(**changes: Any) -> Plan:
-    """A small plan with some changes."""
+    """Return the small plan with the given fields replaced."""
     return replace(SMALL, **changes)

@@ -1,4 +1,4 @@
-"""The first map of a cluster that tests found by hand, as `kvnode.membership.bootstrap` would."""
+"""Builds the initial cluster map for tests, as `kvnode.membership.bootstrap` would."""
 
 from __future__ import annotations
 
@@ -12,8 +12,13 @@ HISTORY = 7
 
 
 def founded(config: Config, names: Collection[str] = ()) -> ClusterMap:
-    """Of these members of the configuration, or of all; the data directory of n1 is "n1-disk1"."""
+    """Return the initial map for the configured members in `names`, or for all if `names` is empty.
+
+    Each member's data directory id is its name followed by "-disk1".
+    """
     cluster = config.cluster
     members = {name: address for name, address in cluster.members.items() if not names or name in names}
-    founders = {name: InitialMember(address, f"{name}-disk1") for name, address in members.items()}
-    return found(founders, cluster.shards, cluster.replication_factor, HISTORY, cluster_version.MAX_SUPPORTED)
+    initial_members = {name: InitialMember(address, f"{name}-disk1") for name, address in members.items()}
+    return found(
+        initial_members, cluster.shards, cluster.replication_factor, HISTORY, cluster_version.MAX_SUPPORTED
+    )

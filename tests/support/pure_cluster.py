@@ -1,8 +1,9 @@
-"""Replicas without a runtime: one shard's pure cores, their disks, and a network that does what the test says.
+"""One shard's replicas without a runtime, with disks and a network that the test controls.
 
-Owns the driver's duties as `kvnode.protocol.ready` numbers them, in the loosest order that it permits: every `Ready` is a
-write of its own, nothing is durable before `durable` says so, nothing arrives before `deliver` says so. Never a clock, a
-thread or an event loop. A restart goes through the real recovery, the rows through the real table.
+The cluster acts as the replicas' driver, in the loosest order that the `Ready` contract permits. Every
+`Ready` is a separate write. Nothing is durable until the test calls `durable`, and no message arrives until
+it calls `deliver`. There is no real clock, thread or event loop. Restarts use the real WAL replay, and rows
+go through the real memtable.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ WALL_MS = 1_000_000
 
 @dataclass(slots=True)
 class Message:
-    """On its way. `life`: of an answer, the life of the asker: nobody else can get it."""
+    """A message in flight. For a response, `life` is the requester's incarnation, which alone can receive it."""
 
     number: int
     source: NodeName
@@ -46,7 +47,7 @@ class Message:
 
 @dataclass(slots=True)
 class Asked:
-    """The token of a peer's request."""
+    """Identifies the peer request that a response belongs to."""
 
     source: NodeName
     life: int
@@ -55,7 +56,7 @@ class Asked:
 
 @dataclass(slots=True)
 class Write:
-    """What one `Ready` wants on disk, and what waits for that."""
+    """The records that one `Ready` needs on disk, and the responses that wait for them."""
 
     records: list[Record]
     mark: DurableMark | None
@@ -66,7 +67,7 @@ class Write:
 
 @dataclass(slots=True)
 class Disk:
-    """What survives a crash."""
+    """The state of a node that survives a crash."""
 
     records: list[Record] = field(default_factory=list)
     store: MemoryStore = field(default_factory=MemoryStore)
@@ -74,7 +75,7 @@ class Disk:
 
 
 class PureNode:
-    """One node: its disk, and while it is up its replica."""
+    """A node with its disk and, while it is up, its replica."""
 
     def __init__(self, name: NodeName) -> None:
         self.name = name
@@ -92,17 +93,17 @@ class PureNode:
         self._stamp = 0
 
     def clock(self, time: Seconds) -> Seconds:
-        """The node's monotonic clock: off by a constant, and a little too fast or slow."""
+        """Return the node's monotonic time, which has a constant offset and drift."""
         return self.offset + self.rate * time
 
     def stamp(self, time: Seconds) -> int:
-        """The node's wall clock, never twice the same."""
+        """Return a strictly increasing timestamp based on the node's wall clock."""
         self._stamp = max(self._stamp + 1, (WALL_MS + self.skew_ms + int(time * 1000)) << 16)
         return self._stamp
 
 
 class PureCluster:
-    """Nodes "1", "2", … with one shard. Subclasses watch `on_…`."""
+    """Nodes "1", "2", … that replicate one shard. Subclasses observe them by overriding the `on_*` hooks."""
 
     def __init__(
         self, nodes: int = 3, seed: int = 0, settings: RaftSettings | None = None, retained: int = 4096
@@ -118,32 +119,32 @@ class PureCluster:
         self.outcomes: dict[object, Any] = {}
         self._number = 0
 
-    # ---- watched by subclasses --------------------------------------------------------------------------------------
+    # ---- hooks for subclasses ------------------------------------------------------------------------------
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
-        """A node was drained."""
+        """Observe a `Ready` after the driver has processed it."""
 
     def on_written(self, node: PureNode, records: Sequence[Record]) -> None:
-        """Records are on a node's disk."""
+        """Observe records that have reached a node's disk."""
 
     def on_flushed(self, node: PureNode) -> None:
-        """A node's table, and the eventual writes that it holds, are in its store."""
+        """Observe a flush of a node's memtable and pending eventual writes to its store."""
 
     def on_sent(self, message: Message) -> None:
-        """A message left."""
+        """Observe a message that was sent."""
 
     def on_reply(self, node: PureNode, reply: Reply) -> None:
-        """A local request has its outcome."""
+        """Record the outcome of a local request."""
         self.outcomes[reply.token] = reply.result
 
-    # ---- life and death ---------------------------------------------------------------------------------------------
+    # ---- starts and crashes --------------------------------------------------------------------------------
 
     def now(self, name: NodeName) -> Seconds:
-        """The node's time."""
+        """Return the node's monotonic time."""
         return self.nodes[name].clock(self.time)
 
     def start(self, name: NodeName) -> None:
-        """Starts a node from what its disk holds."""
+        """Start a node from the contents of its disk."""
         node = self.nodes[name]
         disk = node.disk
         disk.life += 1
@@ -174,12 +175,11 @@ class PureCluster:
         self.drain(node)
 
     def start_all(self) -> None:
-        """Starts every node."""
         for name in self.names:
             self.start(name)
 
     def crash(self, name: NodeName, written: int = 0) -> None:
-        """Kills a node; the first `written` of its pending writes are on disk, though it never learnt that."""
+        """Crash a node. The first `written` of its pending writes reach the disk, but never complete."""
         node = self.nodes[name]
         for write in list(node.pending)[:written]:
             self._write(node, write)
@@ -190,21 +190,21 @@ class PureCluster:
                 self._lose_connection(other, name)
 
     def _lose_connection(self, node: PureNode, peer: NodeName) -> None:
-        # What is still on its way fails by itself, once it arrives nowhere.
-        on_its_way = any(
+        # A snapshot in flight fails by itself when it is delivered to the crashed node.
+        snapshot_in_flight = any(
             m.source == node.name and m.to == peer and m.kind == "snapshot?" for m in self.network
         )
         raft = node.replica.raft
         now = self.now(node.name)
         leader.on_append_failed(raft, peer, now)
-        if not on_its_way:
+        if not snapshot_in_flight:
             leader.on_snapshot_done(raft, peer, 0, False, now)
         self.drain(node)
 
-    # ---- the driver's duties ----------------------------------------------------------------------------------------
+    # ---- the driver ----------------------------------------------------------------------------------------
 
     def drain(self, node: PureNode) -> None:
-        """Takes what is due, until nothing is."""
+        """Process the replica's `Ready` objects until it has no more work."""
         while node.up:
             ready = node.replica.ready(self.now(node.name))
             self._collect(node, ready)
@@ -245,13 +245,13 @@ class PureCluster:
             self.beat(node.name)
 
     def durable(self, name: NodeName, writes: int | None = None) -> None:
-        """The disk has the first `writes` of what the node wants written; None: everything."""
+        """Make the node's first `writes` pending writes durable, or all of them if `writes` is None."""
         node = self.nodes[name]
         for _ in range(len(node.pending) if writes is None else min(writes, len(node.pending))):
             write = node.pending.popleft()
             self._write(node, write)
             self._complete(node, write)
-        # Answers without anything to write leave with the write that they waited for.
+        # Responses with nothing to write are released by the earlier write that they waited for.
         while node.pending and not node.pending[0].records:
             self._complete(node, node.pending.popleft())
         self.drain(node)
@@ -273,7 +273,7 @@ class PureCluster:
             write.then()
 
     def flush(self, name: NodeName, cut: bool = True) -> None:
-        """Moves the table into the store, and cuts the log behind it."""
+        """Flush the memtable to the store and, if `cut` is set, drop the flushed WAL records."""
         node = self.nodes[name]
         if not node.up or node.replica.installing:
             return
@@ -285,11 +285,11 @@ class PureCluster:
         node.table.thaw(flushed=True)
         node.replica.on_flushed(index, self.retained)
         if cut:
-            self._cut(node.disk, index, written)
+            self._compact_wal(node.disk, index, written)
 
         self.on_flushed(node)
 
-    def _cut(self, disk: Disk, flushed: Index, written: int) -> None:
+    def _compact_wal(self, disk: Disk, flushed: Index, written: int) -> None:
         end = 0
         hard_state = None
         for record in disk.records[:written]:
@@ -300,42 +300,42 @@ class PureCluster:
             end += 1
         disk.records[:end] = [hard_state] if hard_state else []
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------------------------
 
     def tick(self, name: NodeName) -> None:
-        """Tells a node what time it is."""
+        """Fire the node's timers that are due."""
         node = self.nodes[name]
         if node.up:
             node.replica.on_time(self.now(name))
             self.drain(node)
 
     def campaign(self, name: NodeName) -> None:
-        """The node's election time-out passes, and no leader was heard for long."""
+        """Expire the node's election timeout."""
         raft = self.nodes[name].replica.raft
         raft.deadline = self.now(name)
         self.tick(name)
 
     def propose(self, name: NodeName, command: replication_pb2.Command, token: object) -> None:
-        """A strong write arrives at a node."""
+        """Submit a strong write to a node."""
         node = self.nodes[name]
         command.hlc = node.stamp(self.time)
         node.replica.propose([(token, command.SerializeToString())], self.now(name))
         self.drain(node)
 
     def read(self, name: NodeName, token: object) -> None:
-        """A strong read arrives at a node."""
+        """Submit a strong read to a node."""
         node = self.nodes[name]
         node.replica.read(token, self.now(name))
         self.drain(node)
 
     def accept(self, name: NodeName, key: bytes, value: bytes | None, token: object) -> None:
-        """An eventual write arrives at a node."""
+        """Submit an eventual write to a node."""
         node = self.nodes[name]
         node.replica.accept(key, value, 0, token, self.now(name))
         self.drain(node)
 
     def beat(self, name: NodeName) -> None:
-        """Starts a round, and sends a heartbeat to every peer."""
+        """Start a heartbeat round, and send a heartbeat to every peer."""
         node = self.nodes[name]
         if not node.up:
             return
@@ -350,7 +350,7 @@ class PureCluster:
                 self._send(name, peer, "heartbeat?", (lead, node.round, node.echoes.get(peer), now))
 
     def spread(self, name: NodeName) -> None:
-        """Passes eventual writes on to every peer that may lack them."""
+        """Send pending eventual writes to every peer that may lack them."""
         node = self.nodes[name]
         if node.up:
             for peer in self.names:
@@ -361,13 +361,13 @@ class PureCluster:
                         self._send(name, peer, "eventual?", batch)
 
     def hand_over(self, name: NodeName, to: NodeName) -> bool:
-        """Begins a leadership transfer."""
+        """Start a leadership transfer, and return whether it started."""
         node = self.nodes[name]
         started = node.replica.is_leader and leader.start_transfer(node.replica.raft, to, self.now(name))
         self.drain(node)
         return started
 
-    # ---- the network ------------------------------------------------------------------------------------------------
+    # ---- the network ---------------------------------------------------------------------------------------
 
     def _send(self, source: NodeName, to: NodeName, kind: str, body: Any, life: int = 0) -> None:
         self._number += 1
@@ -384,7 +384,7 @@ class PureCluster:
         )
 
     def deliver(self, message: Message, keep: bool = False) -> None:
-        """A message arrives; `keep`: and once more later."""
+        """Deliver a message. With `keep`, it also stays in the network and can be delivered again."""
         if not keep:
             self.network.remove(message)
         node = self.nodes[message.to]
@@ -400,18 +400,18 @@ class PureCluster:
         self.drain(node)
 
     def drop(self, message: Message) -> None:
-        """A message is lost. Of a request that waits for an answer the sender learns that, by a time-out."""
+        """Drop a message. The requester of an append or a snapshot sees the failure, as after a timeout."""
         self.network.remove(message)
         self._fail(message)
 
     def _fail(self, message: Message) -> None:
-        asker = message.source if message.kind.endswith("?") else message.to
+        requester = message.source if message.kind.endswith("?") else message.to
         peer = message.to if message.kind.endswith("?") else message.source
-        node = self.nodes[asker]
+        node = self.nodes[requester]
         if not node.up or (message.life and message.life != node.life):
             return
         raft = node.replica.raft
-        now = self.now(asker)
+        now = self.now(requester)
         if message.kind.startswith("append") and node.replica.is_leader and raft.term == message.body.term:
             leader.on_append_failed(raft, peer, now)
         elif message.kind.startswith("snapshot"):
@@ -485,7 +485,7 @@ class PureCluster:
             node.replica.installing = False
             self._send(node.name, asked.source, "snapshot!", (index, True), asked.life)
 
-        # (What was proposed to the log before has its place before the mark.)
+        # Entries that were appended earlier must precede the snapshot marker in the WAL.
         self.drain(node)
         continued = node.replica.log_continues(index, term)
         mark: list[Record] = [] if continued else [EntryRecord(SHARD, index, term, SNAPSHOT_MARK, b"")]
@@ -499,15 +499,17 @@ class PureCluster:
         index, success = body
         leader.on_snapshot_done(node.replica.raft, source, index, success, now)
 
-    # ---- looking ----------------------------------------------------------------------------------------------------
+    # ---- queries and helpers -------------------------------------------------------------------------------
 
     def leaders(self) -> list[NodeName]:
-        """Nodes that believe to lead, the latest term last."""
+        """Return the running nodes that consider themselves leaders, in ascending order of term."""
         up = [node for node in self.nodes.values() if node.up and node.replica.raft.role is Role.LEADER]
         return [node.name for node in sorted(up, key=lambda node: node.replica.raft.term)]
 
     def settle(self, rounds: int = 200) -> None:
-        """Delivers everything and lets every disk write, until nothing happens any more."""
+        """Complete all writes and deliver all messages until the cluster is idle, for at most `rounds`
+        rounds.
+        """
         for _ in range(rounds):
             for name in self.names:
                 if self.nodes[name].up:

@@ -14,7 +14,7 @@ DATA = replication_pb2.Command(term_start=replication_pb2.TermStartCommand()).Se
 
 
 def follower(commit: int = 2, leader: str = "") -> Raft:
-    """n1 of three, in term 3, with entries of the terms 1, 2, 2."""
+    """Return n1, one of three voters, in term 3 and with entries of terms 1, 2 and 2."""
     log = RaftLog(0, 0, [Entry(index, term, 1, DATA) for index, term in ((1, 1), (2, 2), (3, 2))])
     voters = Configuration(("n1", "n2", "n3"))
     raft = Raft(
@@ -27,8 +27,8 @@ def follower(commit: int = 2, leader: str = "") -> Raft:
 def append(
     previous: tuple[int, int], *terms: int, term: int = 3, kind: int = 1, data: bytes = DATA
 ) -> replication_pb2.ShardAppend:
-    """An append of entries with these terms behind (index, term)."""
-    entries = [replication_pb2.LogEntry(term=one, kind=kind, data=data) for one in terms]
+    """Return an append of entries with these terms after `previous`, an (index, term) pair."""
+    entries = [replication_pb2.LogEntry(term=entry_term, kind=kind, data=data) for entry_term in terms]
     return replication_pb2.ShardAppend(
         term=term, previous_index=previous[0], previous_term=previous[1], entries=entries
     )

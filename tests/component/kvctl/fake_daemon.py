@@ -1,6 +1,6 @@
-"""A daemon for tests of the playground: reads a configuration file, listens, and answers `Cluster.Topology` and `Status`.
+"""A fake kvnode for playground tests, which serves only `Cluster.Topology` and `Cluster.Status`.
 
-Run as a program: `fake_daemon.py CONFIG`. It leads nothing itself: n1 leads every shard, from the start.
+Run it as `fake_daemon.py CONFIG`. It always reports n1 as the leader of every shard.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, message_pb2
 
 
 class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
-    """What the configuration says, as a cluster of which n1 leads everything."""
+    """A Cluster service that describes the configured cluster, with n1 leading every shard."""
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.name = config["node"]["name"]
@@ -27,7 +27,6 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
     def Topology(
         self, request: cluster_pb2.TopologyRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.TopologyResponse:
-        """All shards, led by n1."""
         replicas = list(self.cluster["members"])
         shards = [
             cluster_pb2.ShardPlacement(shard=shard, leader="n1", term=1, replicas=replicas)
@@ -38,7 +37,7 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
     def Status(
         self, request: cluster_pb2.StatusRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.StatusResponse:
-        """Everything applied."""
+        """Report the node as active, with the same applied index for every shard."""
         role = kv_pb2.ROLE_LEADER if self.name == "n1" else kv_pb2.ROLE_FOLLOWER
         shards = [
             cluster_pb2.ShardStatus(shard=shard, role=role, leader="n1", applied_index=5)
@@ -49,8 +48,11 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
 
 
 def main(path: str) -> None:
-    """Serve until SIGTERM. (A handler that sets an event could come while this thread is about to wait for it, and holds its
-    lock.)"""
+    """Serve until SIGTERM arrives.
+
+    The function uses `sigwait` because a signal handler that sets an event could deadlock: it may run while
+    this thread holds the event's lock.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     config = tomllib.loads(Path(path).read_text())
     server = grpc.server(ThreadPoolExecutor(2))

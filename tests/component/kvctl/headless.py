@@ -1,4 +1,4 @@
-"""A program whose first thread ends while another goes on, as happens to any process for a moment while it is killed."""
+"""A program whose main thread exits while another keeps running, as happens briefly to a killed process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import threading
 import time
 
 SYS_EXIT = {"x86_64": 60, "aarch64": 93}[platform.machine()]
-"""exit(2) as the kernel has it: this thread's end, not the process's."""
+"""The number of the raw exit(2) system call, which ends only the calling thread."""
 
 if __name__ == "__main__":
     threading.Thread(target=time.sleep, args=(60.0,)).start()

@@ -1,4 +1,4 @@
-"""The playground's processes, shown with small shell programs in the daemon's place."""
+"""Tests of the playground's process management, with shell scripts in place of kvnode."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from kvctl.playground.process import ProcessState
 from tests.support.harness import until
 
 SLEEPER = ["/bin/sh", "-c", "echo started with {config}; exec sleep 60"]
-STUBBORN = ["/bin/sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.01; done"]
+IGNORES_SIGTERM = ["/bin/sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.01; done"]
 
 Make = Callable[..., Playground]
 
 
 @pytest.fixture
 def make(tmp_path: Path) -> Iterator[Make]:
-    """Makes playgrounds whose daemons are stand-ins, and tears them down."""
+    """Return a factory for playgrounds with fake daemons, and shut them down after the test."""
     made: list[Playground] = []
 
     def create(command: list[str] = SLEEPER, nodes: int = 2) -> Playground:
@@ -37,14 +37,14 @@ def make(tmp_path: Path) -> Iterator[Make]:
 
 
 def spawn_all(playground: Playground) -> list[str]:
-    """What `up` does before it waits for the cluster to serve."""
+    """Start every node as `up` does, without waiting for the cluster, and return the started nodes' names."""
     files = PlaygroundFiles(playground.directory)
     with files.changing() as record:
         return [name for name in record.nodes if playground._daemons.start(record, name)]
 
 
-def test_start_records_the_process_for_other_objects_to_see(make: Make) -> None:
-    """A second Playground on the same directory, as in another kvctl, sees the pids of the first."""
+def test_started_process_is_visible_to_another_playground_object(make: Make) -> None:
+    """A second `Playground` on the same directory stands for another kvctl process."""
     playground = make()
     assert spawn_all(playground) == ["n1", "n2"]
     assert [node.pid for node in Playground(playground.directory).nodes] == [
@@ -54,7 +54,6 @@ def test_start_records_the_process_for_other_objects_to_see(make: Make) -> None:
 
 
 def test_start_of_a_running_node_does_nothing(make: Make) -> None:
-    """Starting twice is one process."""
     playground = make()
     spawn_all(playground)
     pid = playground.node("n1").pid
@@ -62,8 +61,8 @@ def test_start_of_a_running_node_does_nothing(make: Make) -> None:
     assert playground.node("n1").pid == pid
 
 
-def test_stop_and_kill_end_the_process_and_only_that_one(make: Make) -> None:
-    """A stopped or killed node is stopped, its neighbour runs on; ending it again is not an error."""
+def test_stop_and_kill_terminate_only_the_named_node(make: Make) -> None:
+    """Stopping or killing a node that is already stopped is not an error."""
     playground = make()
     spawn_all(playground)
     assert playground.stop("n1") < 5.0
@@ -73,11 +72,10 @@ def test_stop_and_kill_end_the_process_and_only_that_one(make: Make) -> None:
     assert playground.stop("n1") == playground.kill("n2") == 0.0
 
 
-def test_stop_of_a_node_that_ignores_it_says_so_and_kill_ends_it(make: Make) -> None:
-    """The wait for a graceful stop is bounded, and its error names the way out."""
-    playground = make(STUBBORN, nodes=1)
+def test_stop_times_out_and_suggests_kill_if_node_ignores_sigterm(make: Make) -> None:
+    playground = make(IGNORES_SIGTERM, nodes=1)
     spawn_all(playground)
-    wait_log(playground, "deaf")
+    wait_for_log(playground, "deaf")
     with pytest.raises(PlaygroundError, match="is still running") as caught:
         playground.stop("n1", timeout_s=0.02)
     assert "cluster kill n1" in caught.value.hint
@@ -86,19 +84,18 @@ def test_stop_of_a_node_that_ignores_it_says_so_and_kill_ends_it(make: Make) -> 
     assert playground.node("n1").state == "stopped"
 
 
-def test_down_ends_paused_and_stubborn_nodes_too(make: Make) -> None:
-    """Taking a playground down leaves no process behind, whatever state it is in."""
-    playground = make(STUBBORN)
+def test_down_terminates_nodes_that_are_paused_or_ignore_sigterm(make: Make) -> None:
+    playground = make(IGNORES_SIGTERM)
     spawn_all(playground)
-    wait_log(playground, "deaf")
+    wait_for_log(playground, "deaf")
     playground.pause("n2")
     assert playground.node("n2").state == "paused"
     assert set(playground.down(timeout_s=0.02)) == {"n1", "n2"}
     assert {node.state for node in playground.nodes} == {"stopped"}
 
 
-def test_stop_of_a_paused_node_ends_it(make: Make) -> None:
-    """A frozen process cannot act on SIGTERM, so it is let go first."""
+def test_stop_terminates_a_paused_node(make: Make) -> None:
+    """A paused process cannot handle SIGTERM, so it must be resumed."""
     playground = make(nodes=1)
     spawn_all(playground)
     playground.pause("n1")
@@ -106,15 +103,13 @@ def test_stop_of_a_paused_node_ends_it(make: Make) -> None:
     assert playground.node("n1").state == "stopped"
 
 
-def test_pause_of_a_stopped_node_is_refused(make: Make) -> None:
-    """Pausing what does not run is an error that says how to start it."""
+def test_pause_of_a_stopped_node_fails_and_suggests_start(make: Make) -> None:
     with pytest.raises(PlaygroundError, match="n1 is not running") as caught:
         make().pause("n1")
     assert "cluster start n1" in caught.value.hint
 
 
-def test_node_that_died_by_itself_is_reported_with_its_last_words(make: Make) -> None:
-    """Waiting for a cluster whose daemon fell over at start ends at once, with the tail of its log."""
+def test_node_that_crashes_at_startup_is_reported_with_its_log_tail(make: Make) -> None:
     playground = make(["/bin/sh", "-c", "echo cannot open the store; exit 1"], nodes=1)
     with pytest.raises(PlaygroundError, match=r"n1 .* exited unexpectedly") as caught:
         playground.up(timeout_s=5.0)
@@ -122,8 +117,8 @@ def test_node_that_died_by_itself_is_reported_with_its_last_words(make: Make) ->
     assert playground.node("n1").state == "stopped"
 
 
-def test_stale_pid_of_another_process_is_never_touched(make: Make) -> None:
-    """The recorded pid may be a stranger's by now: down leaves it alone, and the node counts as died."""
+def test_down_does_not_signal_a_process_that_reused_the_pid(make: Make) -> None:
+    """The node whose recorded process no longer exists is reported as "died"."""
     playground = make(nodes=1)
     spawn_all(playground)
     files = PlaygroundFiles(playground.directory)
@@ -138,8 +133,7 @@ def test_stale_pid_of_another_process_is_never_touched(make: Make) -> None:
         record.nodes["n1"].process = real
 
 
-def test_port_that_is_taken_is_named_before_anything_starts(make: Make) -> None:
-    """A foreign listener on a node's port is an error that names the node and the address."""
+def test_up_reports_a_port_in_use_before_starting_the_node(make: Make) -> None:
     playground = make(nodes=1)
     address = playground.endpoints[0]
     listener = socket.create_server(("127.0.0.1", int(address.rpartition(":")[2])))
@@ -148,21 +142,21 @@ def test_port_that_is_taken_is_named_before_anything_starts(make: Make) -> None:
     assert playground.node("n1").state == "stopped"
 
 
-def test_identity_in_the_environment_does_not_reach_the_daemons(
+def test_node_identity_in_the_environment_is_not_passed_to_daemons(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """KVNODE_NODE__NAME in the shell would otherwise give every node the same name; other settings pass."""
+    """An inherited KVNODE_NODE__NAME would give every node the same name. Other settings are passed on."""
     monkeypatch.setenv("KVNODE_NODE__NAME", "intruder")
     monkeypatch.setenv("KVNODE_LOG__LEVEL", "debug")
     playground = make(
         ["/bin/sh", "-c", "echo name=$KVNODE_NODE__NAME level=$KVNODE_LOG__LEVEL.; exec sleep 60"], nodes=1
     )
     spawn_all(playground)
-    wait_log(playground, "name= level=debug.")
+    wait_for_log(playground, "name= level=debug.")
 
 
-def wait_log(playground: Playground, text: str) -> None:
-    """Wait until every node has written a text: the program is up."""
+def wait_for_log(playground: Playground, text: str) -> None:
+    """Wait until `text` appears in every node's log."""
     until(
         lambda: all(text in playground.log_tail(node.name) for node in playground.nodes),
         what=f"{text!r} in every log",

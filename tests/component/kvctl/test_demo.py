@@ -1,4 +1,4 @@
-"""The demo's parts that need no daemons: the open loop, the ledger, the gap between acknowledgements, the story."""
+"""Tests of the parts of the demo that need no daemons: the load, its ledger and latencies, and the narrator."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def run_load(cluster: FakeCluster, operations: int = 60, timeout_s: float = 5.0) -> Load:
-    """So many operations, as fast as they come due."""
+    """Run the load for the time that it needs to issue `operations` operations."""
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client:
         load = Load(client, rate=2000.0)
         asyncio.get_running_loop().call_later(operations / load.rate, load.stop)
@@ -33,8 +33,8 @@ async def run_load(cluster: FakeCluster, operations: int = 60, timeout_s: float 
     return load
 
 
-def test_load_records_every_operation_and_every_promise() -> None:
-    """What was issued is what the latencies count, and every acknowledged put is in the ledger and in the cluster."""
+def test_load_records_every_operation_and_acknowledged_write() -> None:
+    """The latencies count every issued operation, and the ledger matches what the cluster stores."""
 
     async def scenario() -> None:
         async with FakeCluster() as cluster:
@@ -53,8 +53,7 @@ def test_load_records_every_operation_and_every_promise() -> None:
     run_on_fake_network(scenario())
 
 
-def test_load_notices_a_strong_read_that_misses_an_acknowledged_write() -> None:
-    """A cluster that forgets is caught by the load itself."""
+def test_load_detects_a_strong_read_that_misses_an_acknowledged_write() -> None:
 
     async def scenario() -> None:
         async with FakeCluster() as cluster, kvclient.connect(cluster.uri) as client:
@@ -70,8 +69,8 @@ def test_load_notices_a_strong_read_that_misses_an_acknowledged_write() -> None:
     run_on_fake_network(scenario())
 
 
-def test_load_keeps_puts_of_unknown_outcome_apart() -> None:
-    """A put whose fate nobody knows is neither acknowledged nor lost."""
+def test_load_tracks_puts_with_unknown_outcome_separately() -> None:
+    """A put with an unknown outcome counts as neither acknowledged nor lost."""
 
     async def scenario() -> None:
         import grpc
@@ -88,8 +87,7 @@ def test_load_keeps_puts_of_unknown_outcome_apart() -> None:
     run_on_fake_network(scenario())
 
 
-def test_latencies_say_what_was_recorded() -> None:
-    """Counts, average, extremes and percentiles, in milliseconds."""
+def test_latencies_report_counts_and_percentiles_in_milliseconds() -> None:
     latencies = Latencies()
     for milliseconds in range(1, 101):
         latencies.record(EVENTUAL_PUT, milliseconds / 1e3, ok=milliseconds != 7)
@@ -112,31 +110,30 @@ def test_latencies_say_what_was_recorded() -> None:
         ([0.0, 2.95, 9.0], 2.95),
     ],
 )
-def test_longest_gap_touches_the_window(times: list[float], expected: float) -> None:
-    """A stall that began before the window, or that has not ended with it, counts."""
+def test_longest_gap_includes_gaps_that_overlap_the_window(times: list[float], expected: float) -> None:
+    """A stall counts even if it starts before the window or ends after it."""
     assert longest_gap_s(times, 1.0, 3.0) == pytest.approx(expected)
 
 
-def test_story_without_a_terminal_is_plain_text() -> None:
-    """No escape codes where nobody can see colours; a claim that fails is named at the end."""
+def test_narrator_prints_plain_text_without_a_terminal() -> None:
+    """The output has no escape codes, and ends with a list of the failed claims."""
     text = io.StringIO()
-    story = Story(Console(file=text, width=100))
-    story.title("Title", "subtitle")
-    story.chapter("A chapter")
-    story.fact("it took [bold]5 ms[/]")
-    with story.waiting("…"):
-        story.claim(True, "this holds")
-    assert story.held
-    story.claim(False, "that [bold]does not[/]")
-    story.end()
+    narrator = Story(Console(file=text, width=100))
+    narrator.title("Title", "subtitle")
+    narrator.chapter("A chapter")
+    narrator.fact("it took [bold]5 ms[/]")
+    with narrator.waiting("…"):
+        narrator.claim(True, "this holds")
+    assert narrator.held
+    narrator.claim(False, "that [bold]does not[/]")
+    narrator.end()
     lines = text.getvalue().splitlines()
     assert "\x1b" not in text.getvalue()
-    assert not story.held
+    assert not narrator.held
     assert [line.strip() for line in lines[-2:]] == ["1 of 2 claims failed:", "✗ that does not"]
     assert any("✓ this holds" in line for line in lines)
 
 
-def test_durations_read_well() -> None:
-    """Three digits are enough, and seconds are seconds."""
+def test_durations_are_formatted_with_three_significant_digits() -> None:
     assert [ms(0.8512), ms(12.34), ms(432.1), ms(1240.0)] == ["0.851 ms", "12.3 ms", "432 ms", "1.24 s"]
     assert span(0.0021) == "2.1 ms"

@@ -1,4 +1,4 @@
-"""The demo's plot, on a fake playground: the acts go through, and a cluster that breaks a promise is found out."""
+"""Tests of the whole demo on a fake playground, including its detection of violated guarantees."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ from tests.component.kvctl.admin_cluster import AdminCluster, serving
 
 
 class FakePlayground:
-    """What the demo asks of a playground, done to a fake cluster: nodes that are away lead nothing, and a lone node has to
-    keep eventual writes to itself.
+    """The `Playground` methods that the demo uses, implemented on a fake cluster.
+
+    A node that is down leads no shard. While fewer than two nodes are up, eventual writes stay pending.
     """
 
     def __init__(self, cluster: AdminCluster, do: Callable[[Any], Any]) -> None:
@@ -30,66 +31,63 @@ class FakePlayground:
         self.names = list(cluster.nodes)
         self.shards = len(cluster.shards)
         self.uri = f"kv://{cluster.endpoints}"
-        self._away: set[str] = set()
+        self._down: set[str] = set()
 
     @property
     def nodes(self) -> list[SimpleNamespace]:
-        """All nodes."""
         return [self.node(name) for name in self.names]
 
     def node(self, name: str) -> SimpleNamespace:
-        """A node."""
         return SimpleNamespace(name=name, address=self.cluster.nodes[name].address, pid=1)
 
     def up(self) -> list[str]:
-        """The fake cluster serves already."""
+        """Return the node names. The fake cluster is already serving."""
         return self.names
 
     def kill(self, name: str) -> float:
-        """Connections break, the others elect."""
+        """Close the node's connections, and elect new leaders among the other nodes."""
         self._do(self.cluster.nodes[name].stop())
-        self._leave(name)
+        self._mark_down(name)
         return 0.0
 
     def start(self, name: str) -> float:
-        """The node listens again."""
         self._do(self.cluster.nodes[name].start())
         self.resume(name)
         return 0.0
 
     def pause(self, name: str) -> None:
-        """To the others a frozen node is away."""
-        self._leave(name)
+        """Treat the node as down, which is how a paused node appears to its peers."""
+        self._mark_down(name)
 
     def resume(self, name: str) -> None:
-        """The node is back: whoever has a majority elects, and what waited gets its place in the log."""
-        self._away.discard(name)
+        """Mark the node as up and elect leaders. Apply the pending writes once all nodes are up."""
+        self._down.discard(name)
         self._elect()
-        if not self._away:
+        if not self._down:
             self.cluster.holds_eventual = False
             self.cluster.settle()
 
     def wait_caught_up(self, name: str, timeout_s: float) -> float:
-        """Replicas of the fake cluster do not lag."""
+        """Return at once, because the fake cluster's replicas never lag."""
         return 0.0
 
-    def _leave(self, name: str) -> None:
-        self._away.add(name)
+    def _mark_down(self, name: str) -> None:
+        self._down.add(name)
         self._elect()
 
     def _elect(self) -> None:
-        there = [name for name in self.names if name not in self._away]
-        self.cluster.holds_eventual = len(there) < 2
+        live = [name for name in self.names if name not in self._down]
+        self.cluster.holds_eventual = len(live) < 2
         for shard in self.cluster.shards:
-            if len(there) < 2:
+            if len(live) < 2:
                 self.cluster.elect(shard.number, None)
-            elif self.cluster.leaders[shard.number] not in there:
-                self.cluster.elect(shard.number, there[shard.number % len(there)])
+            elif self.cluster.leaders[shard.number] not in live:
+                self.cluster.elect(shard.number, live[shard.number % len(live)])
 
 
 @pytest.fixture
 def playground(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePlayground]:
-    """A fake playground, and a plot in a hurry."""
+    """Return a fake playground, and shorten the demo's phases."""
     for name in ("STEADY_S", "DOWN_S", "AFTER_S"):
         monkeypatch.setattr(demo_module, name, 0.15)
     cluster = AdminCluster()
@@ -97,20 +95,20 @@ def playground(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePlayground]:
         yield FakePlayground(cluster, do)
 
 
-def play(playground: FakePlayground) -> tuple[Demo, str]:
-    """One run: the demo, and what it told."""
+def run_demo(playground: FakePlayground) -> tuple[Demo, str]:
+    """Run the demo, and return it with its output."""
     text = io.StringIO()
     demo = Demo(cast(Playground, playground), Story(Console(file=text, width=110)))
     asyncio.run(demo.run())
     return demo, text.getvalue()
 
 
-def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playground: FakePlayground) -> None:
-    """Every act happens, every claim holds, and the figures say what the text says."""
-    demo, text = play(playground)
+def test_demo_passes_on_a_correct_cluster(playground: FakePlayground) -> None:
+    """Every step runs, every claim holds, and the figures agree with the printed text."""
+    demo, text = run_demo(playground)
     assert demo.narrator.held, text
-    words_of_acts = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
-    for words in (*words_of_acts, "none lost", "same state hash", "P99"):
+    step_phrases = ("kill -9", "Restart", "all succeeded", "tentative", "superseded")
+    for words in (*step_phrases, "none lost", "same state hash", "P99"):
         assert words in text
     figures = demo.figures.values
     assert figures["strong_lost"] == figures["eventual_lost"] == figures["stale_strong_reads"] == 0
@@ -122,8 +120,10 @@ def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playgro
     assert figures["transfers_during_crash_s"]
     assert figures["audits_wrong"] == len(figures["transfers_without_success"]) == 0
     assert {(row["operation"], row["consistency"]) for row in figures["latency"]} == {
-        *(("put", "strong"), ("get", "strong")),
-        *(("put", "eventual"), ("get", "eventual")),
+        ("put", "strong"),
+        ("get", "strong"),
+        ("put", "eventual"),
+        ("get", "eventual"),
     }
 
 
@@ -133,55 +133,53 @@ def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shar
     """An empty group of shards acknowledges nothing, which must not be reported as an outage."""
     for shard in playground.cluster.shards:
         playground.cluster.elect(shard.number, playground.names[0])
-    demo, text = play(playground)
+    demo, text = run_demo(playground)
     assert len(demo.figures.values["shards_led"]) == playground.shards
     assert "crash_gap_led_by_survivors_s" not in demo.figures.values
     assert "surviving nodes" not in text
 
 
-def test_demo_on_a_cluster_that_loses_a_write_fails(
+def test_demo_fails_if_an_acknowledged_write_is_lost(
     playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An acknowledged write that is gone is named, and the demo does not hold."""
     verify = Demo.verify
 
-    async def forget_then_verify(demo: Demo, client: Any, load: Any) -> None:
+    async def lose_write_then_verify(demo: Demo, client: Any, load: Any) -> None:
         key = next(iter(load.ledger.strong))
         for shard in playground.cluster.shards:
             shard.tables[-1].pop(key, None)
         await verify(demo, client, load)
 
-    monkeypatch.setattr(Demo, "verify", forget_then_verify)
-    demo, text = play(playground)
+    monkeypatch.setattr(Demo, "verify", lose_write_then_verify)
+    demo, text = run_demo(playground)
     assert not demo.narrator.held
     assert "1 lost, such as load/" in text
     assert demo.figures.values["strong_lost"] == 1
 
 
-def test_demo_on_a_cluster_that_does_not_converge_fails(
+def test_demo_fails_if_an_eventual_write_stays_pending(
     playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An eventual write that stays pending is a broken claim, after a bounded wait."""
     monkeypatch.setattr("kvctl.demo.checks.CONVERGENCE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(playground.cluster, "settle", lambda: None)
-    demo, _ = play(playground)
+    demo, _ = run_demo(playground)
     assert not demo.narrator.held
     assert demo.figures.values["isolated_state"] == "PENDING"
 
 
-def test_demo_on_a_cluster_that_moves_money_by_half_fails(
+def test_demo_fails_if_a_transfer_is_not_atomic(
     playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A sum that is wrong, and a transfer that reports no success, are broken claims that say how."""
+    """The output reports both the wrong total and the transfer that did not succeed."""
     audit = Demo.audit
 
-    async def spoil_then_audit(demo: Demo, transfers: Transfers) -> None:
+    async def corrupt_then_audit(demo: Demo, transfers: Transfers) -> None:
         transfers.wrong_sums.append(7)
         transfers.book[0] = transfers.book[0]._replace(reported="COMPARE_FAILED")
         await audit(demo, transfers)
 
-    monkeypatch.setattr(Demo, "audit", spoil_then_audit)
-    demo, text = play(playground)
+    monkeypatch.setattr(Demo, "audit", corrupt_then_audit)
+    demo, text = run_demo(playground)
     assert not demo.narrator.held
     assert "1 saw a wrong total, such as 7" in text
     assert "1 ended with COMPARE_FAILED" in text

@@ -1,4 +1,4 @@
-"""The demo's transfers, on a fake cluster: what holds, and how a cluster that breaks it is found out."""
+"""Tests of the demo's bank transfers on a fake cluster, including their detection of atomicity violations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.fake_network import run_on_fake_network
 
 
 @pytest.fixture(autouse=True)
-def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pauses between transfers, and give them the clock of the event loop."""
     monkeypatch.setattr(
         "kvctl.demo.transfers.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
@@ -26,10 +26,13 @@ def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.001)
 
 
-def play(
+def run_transfers(
     disturb: Callable[[FakeCluster, Transfers], Awaitable[None]], timeout_s: float = 5.0
 ) -> tuple[Transfers, bool]:
-    """Transfers for a while, disturbed in their middle: what they saw, and whether the book is right in the end."""
+    """Run three bursts of transfers, and call `disturb` between them.
+
+    Return the `Transfers` object, and whether the final balances are correct.
+    """
 
     async def scenario() -> tuple[Transfers, bool]:
         async with (
@@ -52,62 +55,62 @@ def play(
     return run_on_fake_network(scenario())
 
 
-def reports(transfers: Transfers) -> set[str]:
-    """What the teller was told."""
+def outcomes(transfers: Transfers) -> set[str]:
+    """Return the distinct outcomes of the completed transfers."""
     return {transfer.reported for transfer in transfers.book}
 
 
-async def nothing(cluster: FakeCluster, transfers: Transfers) -> None:
-    """No disturbance."""
+async def no_fault(cluster: FakeCluster, transfers: Transfers) -> None:
+    """Inject no fault."""
 
 
-def test_transfers_between_two_shards_keep_the_sum() -> None:
-    """The accounts of a pair are on different shards, every audit sees the opening sum, and the books are right."""
-    transfers, balanced = play(nothing)
+def test_cross_shard_transfers_preserve_the_total() -> None:
+    """The accounts of each pair are on different shards, and every audit sees the initial total."""
+    transfers, balanced = run_transfers(no_fault)
     assert len(transfers.pairs) == len({pair.keys for pair in transfers.pairs}) == TELLERS
     assert all(
         shard_of(first.encode(), 4) != shard_of(second.encode(), 4)
         for first, second in (p.keys for p in transfers.pairs)
     )
     assert transfers.audits
-    assert (transfers.wrong_sums, reports(transfers), balanced) == ([], {SUCCESS}, True)
+    assert (transfers.wrong_sums, outcomes(transfers), balanced) == ([], {SUCCESS}, True)
 
 
-def test_volley_that_waited_too_long_waits_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What follows a volley finds transfers under way, also where all had ended before the wait was over."""
+def test_burst_waits_again_if_its_transfers_have_already_completed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Transfers must be in flight when `burst` returns, even if the first ones completed during its wait."""
 
     async def scenario() -> None:
         async with FakeCluster() as cluster, kvclient.connect(cluster.uri) as client:
             transfers = Transfers(client)
             await transfers.open()
-            transfers.book += [
-                Transfer(0.0, 2.0, SUCCESS)
-            ] * TELLERS  # Far slower than what comes: a third of it is too long.
+            # These are far slower than the real transfers, so a third of their duration is too long a wait.
+            transfers.book += [Transfer(0.0, 2.0, SUCCESS)] * TELLERS
             running = asyncio.create_task(transfers.run())
             await transfers.volley()
             called = len(transfers.book)
             transfers.stop()
             await running
-            assert called >= 2 * TELLERS, "the first volley was over"
-            assert len(transfers.book) > called, "the last was under way"
+            assert called >= 2 * TELLERS, "the first burst should have completed"
+            assert len(transfers.book) > called, "the last burst should have been in flight"
 
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.2)
     run_on_fake_network(scenario())
 
 
-def test_transfer_whose_answer_is_lost_reports_success_and_happens_once() -> None:
-    """The client sends it again under the same name, and the comparisons do not see its own first attempt."""
+def test_transfer_with_a_lost_response_succeeds_exactly_once() -> None:
+    """The client retries with the same request id, so the comparisons do not fail on the first attempt's
+    writes.
+    """
 
-    async def lose_answers(cluster: FakeCluster, transfers: Transfers) -> None:
+    async def lose_responses(cluster: FakeCluster, transfers: Transfers) -> None:
         for node in cluster.nodes.values():
             node.faults.append(Fault(lose_answer=True))
 
-    transfers, balanced = play(lose_answers)
-    assert (transfers.wrong_sums, reports(transfers), balanced) == ([], {SUCCESS}, True)
+    transfers, balanced = run_transfers(lose_responses)
+    assert (transfers.wrong_sums, outcomes(transfers), balanced) == ([], {SUCCESS}, True)
 
 
-def test_transfer_that_is_refused_is_tried_again() -> None:
-    """A conflict did nothing: the transfer goes on, and the refusal is counted."""
+def test_transfer_rejected_by_a_conflict_is_counted_and_retried() -> None:
 
     async def conflict(cluster: FakeCluster, transfers: Transfers) -> None:
         while not transfers.refusals["CONFLICT"]:
@@ -117,32 +120,31 @@ def test_transfer_that_is_refused_is_tried_again() -> None:
         for node in cluster.nodes.values():
             node.faults.clear()
 
-    transfers, balanced = play(conflict)
+    transfers, balanced = run_transfers(conflict)
     assert transfers.refusals["CONFLICT"]
-    assert (transfers.wrong_sums, reports(transfers), balanced) == ([], {SUCCESS}, True)
+    assert (transfers.wrong_sums, outcomes(transfers), balanced) == ([], {SUCCESS}, True)
 
 
-def test_cluster_that_moves_money_by_half_is_found_out() -> None:
-    """The auditor sees another sum, and the next transfer that something was done which was not acknowledged."""
+def test_half_applied_transfer_is_detected() -> None:
+    """The auditor sees a wrong total, and the next transfer's comparison fails on the unexpected write."""
 
-    async def rob(cluster: FakeCluster, transfers: Transfers) -> None:
+    async def overwrite_one_account(cluster: FakeCluster, transfers: Transfers) -> None:
         key = transfers.pairs[0].keys[0].encode()
         cluster.shards[shard_of(key, 4)].append(key, b"1", strong=True)
         while not transfers.wrong_sums:
             await asyncio.sleep(0.001)
 
-    transfers, balanced = play(rob)
+    transfers, balanced = run_transfers(overwrite_one_account)
     assert TOTAL not in transfers.wrong_sums
-    assert "COMPARE_FAILED" in reports(transfers)
+    assert "COMPARE_FAILED" in outcomes(transfers)
     assert not balanced
 
 
-def test_transfer_whose_outcome_stays_unknown_is_in_the_book() -> None:
-    """No success was reported: the demo says so."""
+def test_transfer_with_unknown_outcome_is_recorded() -> None:
 
-    async def forget(cluster: FakeCluster, transfers: Transfers) -> None:
+    async def fail_with_unknown_outcome(cluster: FakeCluster, transfers: Transfers) -> None:
         for node in cluster.nodes.values():
             node.faults.extend([Fault(before=OUTCOME_UNKNOWN)] * 50)
 
-    transfers, _ = play(forget, timeout_s=0.3)
-    assert "OUTCOME_UNKNOWN" in reports(transfers)
+    transfers, _ = run_transfers(fail_with_unknown_outcome, timeout_s=0.3)
+    assert "OUTCOME_UNKNOWN" in outcomes(transfers)

@@ -1,4 +1,4 @@
-"""`kvctl cluster ...`, with a small daemon in kvnode's place: real processes, real ports, real gRPC."""
+"""Tests of `kvctl cluster`, with real processes, ports and gRPC, and a fake daemon in place of kvnode."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FAKE_DAEMON = (sys.executable, str(Path(__file__).with_name("fake_daemon.py")), 
 
 @pytest.fixture
 def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Where a playground of fake daemons may live; nothing of it is left afterwards."""
+    """Return a directory for a playground of fake daemons, and stop the daemons after the test."""
     monkeypatch.setattr(daemons, "DAEMON", FAKE_DAEMON)
     monkeypatch.setattr(daemons, "CHECK", ("/bin/true",))
     yield tmp_path / "pg"
@@ -34,8 +34,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
         Playground(tmp_path / "pg").down(timeout_s=1.0)
 
 
-def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
-    """Up prints the endpoints once the cluster serves; nodes end and start as told; down keeps the data, purge does not."""
+def test_playground_lifecycle_from_up_to_purge(run: Run, directory: Path) -> None:
+    """`up` prints the endpoints once the cluster serves. `down` keeps the data unless `--purge` is given."""
     port = free_base_port(2)
     where = ("--dir", str(directory))
     endpoints = f"127.0.0.1:{port},127.0.0.1:{port + 1}"
@@ -43,9 +43,8 @@ def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
     assert (up.code, up.out) == (0, endpoints + "\n"), up.err
     again = run("cluster", "up", *where, "-o", "json").json
     assert (again["started"], again["endpoints"]) == ([], endpoints.split(","))
-    assert (
-        len(run("topology", "-o", "json").json["shards"]) == 3
-    )  # the playground last started is the default cluster
+    # The most recently started playground is the default cluster.
+    assert len(run("topology", "-o", "json").json["shards"]) == 3
 
     assert "n2 killed" in run("cluster", "kill", "n2", *where).out
     assert "n1 paused" in run("cluster", "pause", "n1", *where).out
@@ -67,8 +66,8 @@ def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
     assert not directory.exists()
 
 
-def test_up_after_down_is_the_same_cluster(directory: Path) -> None:
-    """The identity survives, and so does a caught-up node's wait; a playground used in a with statement is down afterwards."""
+def test_up_after_down_keeps_the_cluster_id(directory: Path) -> None:
+    """Leaving the `with` block stops the nodes, and entering it again starts new processes."""
     with Playground.create(directory, 1, free_base_port(1), shards=2) as playground:
         identity = playground.cluster_id
         pid = playground.node("n1").pid
@@ -79,10 +78,9 @@ def test_up_after_down_is_the_same_cluster(directory: Path) -> None:
         assert playground.node("n1").pid != pid
 
 
-def test_up_that_does_not_serve_in_time_says_what_is_missing(
+def test_up_timeout_names_the_unresponsive_node_and_its_log(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A daemon that runs and never answers is named, and where to look."""
     monkeypatch.setattr(daemons, "DAEMON", ("/bin/sleep", "60"))
     with pytest.raises(PlaygroundError, match="n1 does not respond") as caught:
         Playground.create(directory, 1, free_base_port(1)).up(timeout_s=0.1)
@@ -92,7 +90,6 @@ def test_up_that_does_not_serve_in_time_says_what_is_missing(
 def test_daemon_that_dies_at_start_shows_its_log(
     run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Exit code 8, and the daemon's last words where one looks first."""
     monkeypatch.setattr(daemons, "DAEMON", ("/bin/sh", "-c", "echo no such setting; exit 1"))
     arguments = (
         "cluster",
@@ -114,8 +111,8 @@ def test_daemon_that_dies_at_start_shows_its_log(
     )
 
 
-def test_up_that_fails_does_not_block_its_own_retry(run: Run, directory: Path) -> None:
-    """A port that somebody has is named; nothing of the try is left, and the next one may ask for other ports."""
+def test_failed_up_of_a_new_cluster_leaves_nothing_behind(run: Run, directory: Path) -> None:
+    """The error names the port that is in use, and a retry can choose other ports."""
     port = free_base_port(3)
     where = ("--dir", str(directory))
     with socket.create_server(("127.0.0.1", port + 1)):
@@ -123,12 +120,13 @@ def test_up_that_fails_does_not_block_its_own_retry(run: Run, directory: Path) -
     assert result.code == 8
     assert f"n2 cannot listen on 127.0.0.1:{port + 1}: the port is in use" in result.err
     assert not directory.exists()
-    with socket.create_server(("127.0.0.1", port)):  # n1 of the first try has ended, too
+    # The port is free, so n1 of the first attempt was stopped.
+    with socket.create_server(("127.0.0.1", port)):
         assert run("cluster", "up", "--nodes", "1", "--base-port", str(port + 2), *where).code == 0
 
 
-def test_up_that_fails_leaves_a_cluster_with_data_alone(run: Run, directory: Path) -> None:
-    """Only what this up began ends."""
+def test_failed_up_leaves_running_nodes_running(run: Run, directory: Path) -> None:
+    """A failed `up` stops only the nodes that it started."""
     port = free_base_port(2)
     where = ("--dir", str(directory))
     assert run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where).code == 0
@@ -142,8 +140,7 @@ def test_up_that_fails_leaves_a_cluster_with_data_alone(run: Run, directory: Pat
 
 
 @pytest.mark.slow
-def test_restart_is_a_new_process_that_serves(run: Run, directory: Path) -> None:
-    """Of those named, else of all, one after the other."""
+def test_restart_replaces_the_process_of_the_named_nodes_or_of_all(run: Run, directory: Path) -> None:
     port = free_base_port(2)
     where = ("--dir", str(directory))
     run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where)
@@ -157,10 +154,10 @@ def test_restart_is_a_new_process_that_serves(run: Run, directory: Path) -> None
     assert not {node.pid for node in Playground(directory).nodes} & set(between.values())
 
 
-def test_logs_come_in_the_order_of_time_and_go_on(
+def test_logs_are_merged_by_time_and_followed(
     run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of all nodes together; lines are as they were written, and one that is not finished waits."""
+    """Lines are printed unchanged, and a partial line is held back until it is complete."""
     playground = Playground.create(directory, 2, free_base_port(2))
 
     def write(name: str, text: str) -> None:
@@ -171,12 +168,12 @@ def test_logs_come_in_the_order_of_time_and_go_on(
         return f'{{"timestamp":"2026-01-01T00:00:0{second}Z","event":"e{second}"}}\n'
 
     def sleep(_: float) -> None:
-        naps.append(1)
-        if len(naps) == 3:
+        sleeps.append(1)
+        if len(sleeps) == 3:
             raise KeyboardInterrupt
-        write("n1", line(5)[:9] if len(naps) == 1 else line(5)[9:])
+        write("n1", line(5)[:9] if len(sleeps) == 1 else line(5)[9:])
 
-    naps: list[int] = []
+    sleeps: list[int] = []
     monkeypatch.setattr("kvctl.commands.playground.time.sleep", sleep)
     write("n1", line(0) + line(1) + line(4))
     write("n2", line(2) + line(3))
@@ -185,8 +182,8 @@ def test_logs_come_in_the_order_of_time_and_go_on(
     assert run("cluster", "logs", "n2", "-n", "1", "--dir", str(directory)).out == line(3)
 
 
-def test_status_for_programs_keeps_the_names_that_they_know(run: Run, directory: Path) -> None:
-    """Outside tools read it: the protos' names stay, and the one that people read is beside them."""
+def test_status_json_keeps_the_proto_enum_names(run: Run, directory: Path) -> None:
+    """External tools depend on the proto names, so the human-readable state is a separate field."""
     where = ("--dir", str(directory))
     run("cluster", "up", "--nodes", "1", "--base-port", str(free_base_port(1)), *where)
     node = run("cluster", "status", *where, "-o", "json").json["nodes"][0]
@@ -194,23 +191,24 @@ def test_status_for_programs_keeps_the_names_that_they_know(run: Run, directory:
     assert node["status"]["shards"][0]["role"] == "ROLE_LEADER"
 
 
-def test_commands_without_a_playground_say_how_to_start_one(run: Run, tmp_path: Path) -> None:
-    """A directory without a playground is an error, never an empty success."""
+def test_command_without_a_playground_fails_and_suggests_up(run: Run, tmp_path: Path) -> None:
     result = run("cluster", "status", "--dir", str(tmp_path))
     assert result.code == 8
     assert "kvctl cluster up" in result.err
 
 
-def test_unknown_node_is_refused_with_the_names_there_are(run: Run, directory: Path) -> None:
-    """A typo in a node's name shows the right ones."""
+def test_unknown_node_error_lists_the_valid_names(run: Run, directory: Path) -> None:
     Playground.create(directory, 2, free_base_port(2))
     result = run("cluster", "kill", "n7", "--dir", str(directory))
     assert result.code == 8
     assert "n1, n2" in result.err
 
 
-def test_nodes_are_named_several_at_once(run: Run, directory: Path) -> None:
-    """A wrong name among them and nothing happens; what did not run is told apart from what was ended."""
+def test_commands_accept_several_node_names(run: Run, directory: Path) -> None:
+    """One invalid name rejects the whole command.
+
+    The output says which nodes were already in the wanted state.
+    """
     Playground.create(directory, 3, free_base_port(3), command=["/bin/sleep", "60"])
     where = ("--dir", str(directory))
     with PlaygroundFiles(directory).changing() as record:
@@ -224,13 +222,12 @@ def test_nodes_are_named_several_at_once(run: Run, directory: Path) -> None:
     assert run("cluster", "kill", "n1", "n3", "n1", *where).out == "n1 killed\nn3 was not running\n"
     stopped = run("cluster", "stop", "n1", "n2", *where).out.splitlines()
     assert (stopped[0], stopped[1][:13]) == ("n1 was not running", "n2 stopped in")
-    assert (
-        run("cluster", "kill", "n2", "-o", "json", *where).json["state"] == "stopped"
-    )  # a single one is not a list
+    # For a single node, the JSON is an object and not a list.
+    assert run("cluster", "kill", "n2", "-o", "json", *where).json["state"] == "stopped"
 
 
 def test_node_names_are_completed(directory: Path) -> None:
-    """The shell offers the nodes that are not named yet, and nothing where there is no playground."""
+    """Shell completion offers the nodes that are not yet named, and nothing if there is no playground."""
     context = typer.Context(get_command(app))
     context.params = {"directory": directory, "names": ["n1"]}
     assert complete_daemon(context, "n") == []
@@ -241,17 +238,20 @@ def test_node_names_are_completed(directory: Path) -> None:
 def test_nodes_and_shards_of_any_cluster_are_completed(
     cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node tells them where there is no playground; nobody's answer is no words, and no error."""
+    """Without a playground, completion queries the cluster.
+
+    If that fails, it offers nothing and raises no error.
+    """
     context = typer.Context(get_command(app))
     assert complete_node(context, "") == ["n1", "n2", "n3"]
     assert complete_shard(context, "") == ["0", "1", "2", "3"]
-    for nobody in ("127.0.0.1:9", "not an address"):
-        monkeypatch.setenv("KVCTL_ENDPOINTS", nobody)
+    for bad_endpoint in ("127.0.0.1:9", "not an address"):
+        monkeypatch.setenv("KVCTL_ENDPOINTS", bad_endpoint)
         assert (complete_node(context, "n"), complete_shard(context, "")) == ([], [])
 
 
 def test_purged_playground_is_forgotten(run: Run, directory: Path) -> None:
-    """Later commands do not speak of a directory that nobody named."""
+    """Later commands do not mention the purged directory."""
     Playground.create(directory, 1, 17401)
     remember_playground(directory)
     assert last_playground() == directory
@@ -264,7 +264,6 @@ def test_purged_playground_is_forgotten(run: Run, directory: Path) -> None:
 
 
 def test_playground_is_an_alias_of_cluster(run: Run, directory: Path) -> None:
-    """Both names run the same commands."""
     Playground.create(directory, 1, 17401)
     arguments = ("status", "--dir", str(directory), "-o", "json")
     result = run("playground", *arguments)
@@ -272,8 +271,7 @@ def test_playground_is_an_alias_of_cluster(run: Run, directory: Path) -> None:
     assert result.json == run("cluster", *arguments).json
 
 
-def test_up_in_a_file_is_one_line(run: Run, tmp_path: Path) -> None:
-    """No trace, whatever --dir names."""
+def test_up_with_a_file_as_directory_fails_without_a_traceback(run: Run, tmp_path: Path) -> None:
     (tmp_path / "README").write_text("text")
     result = run("cluster", "up", "--dir", str(tmp_path / "README"))
     assert result.code == 8
@@ -281,8 +279,8 @@ def test_up_in_a_file_is_one_line(run: Run, tmp_path: Path) -> None:
     assert "Traceback" not in result.err
 
 
-def test_settings_reach_the_configuration(run: Run, directory: Path) -> None:
-    """--set is repeatable; a malformed one is refused before anything is written."""
+def test_set_options_are_written_to_the_node_config(run: Run, directory: Path) -> None:
+    """`--set` is repeatable, and a malformed value is rejected before anything is written."""
     assert run("cluster", "up", "--set", "nonsense", "--dir", str(directory)).code == 2
     assert not directory.exists()
     port = str(free_base_port(1))

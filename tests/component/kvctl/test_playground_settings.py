@@ -1,4 +1,4 @@
-"""A playground asks a kvnode subprocess whether its settings are valid."""
+"""Tests that a playground validates its settings by running kvnode in a subprocess."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from kvctl.playground.cluster import Playground, PlaygroundError
 
 
 @pytest.mark.slow
-def test_settings_that_kvnode_refuses_change_nothing(tmp_path: Path) -> None:
-    """A typo is found before it is written down, where it would kill every later start."""
+def test_settings_that_kvnode_rejects_are_not_saved(tmp_path: Path) -> None:
+    """A saved typo would make every later start fail."""
     with pytest.raises(PlaygroundError, match=r"log\.levl: unknown field; did you mean level\?") as caught:
         Playground.create(tmp_path / "pg", 2, 17401, settings={"log.levl": "debug"})
     assert caught.value.usage

@@ -1,4 +1,4 @@
-"""Processes are known by more than their pid, and end as told."""
+"""Tests of how the playground starts, identifies and signals processes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Spawn = Callable[..., ProcessId]
 
 @pytest.fixture
 def spawn(tmp_path: Path) -> Iterator[Spawn]:
-    """Starts shell commands, and ends what is left of them."""
+    """Return a function that starts shell commands, and kill the remaining processes after the test."""
     started: list[ProcessId] = []
 
     def start(command: str) -> ProcessId:
@@ -29,27 +29,25 @@ def spawn(tmp_path: Path) -> Iterator[Spawn]:
         return started[-1]
 
     yield start
-    for one in started:
-        process.send_signal(one, signal.SIGKILL)
-        assert process.wait_gone(one, 60.0)
+    for process_id in started:
+        process.send_signal(process_id, signal.SIGKILL)
+        assert process.wait_gone(process_id, 60.0)
 
 
-def test_process_started_runs_detached_in_its_own_session(spawn: Spawn) -> None:
-    """A daemon gets a session of its own, so that the terminal's signals do not reach it."""
+def test_spawned_process_runs_in_its_own_session(spawn: Spawn) -> None:
+    """A separate session keeps the terminal's signals from reaching the daemon."""
     started = spawn("exec sleep 60")
     assert process.state_of(started) is ProcessState.RUNNING
     assert os.getsid(started.pid) == started.pid
 
 
-def test_process_output_is_appended_to_the_log(spawn: Spawn, tmp_path: Path) -> None:
-    """Both outputs of all its lives end up in one file."""
+def test_stdout_and_stderr_of_every_run_are_appended_to_the_log(spawn: Spawn, tmp_path: Path) -> None:
     for word in ("first", "second"):
         assert process.wait_gone(spawn(f"echo {word}; echo {word} >&2"), 60.0)
     assert (tmp_path / "log").read_text().split() == ["first", "first", "second", "second"]
 
 
-def test_process_killed_is_gone_and_leaves_no_zombie(spawn: Spawn) -> None:
-    """After SIGKILL the process is gone for us, and collected."""
+def test_killed_process_is_reaped(spawn: Spawn) -> None:
     started = spawn("exec sleep 60")
     assert process.send_signal(started, signal.SIGKILL)
     assert process.wait_gone(started, 60.0)
@@ -57,8 +55,7 @@ def test_process_killed_is_gone_and_leaves_no_zombie(spawn: Spawn) -> None:
     assert not process.send_signal(started, signal.SIGKILL)
 
 
-def test_process_paused_and_resumed_is_seen_as_such(spawn: Spawn) -> None:
-    """SIGSTOP and SIGCONT show in the state that the kernel reports."""
+def test_process_state_reflects_sigstop_and_sigcont(spawn: Spawn) -> None:
     started = spawn("exec sleep 60")
     process.send_signal(started, signal.SIGSTOP)
     assert process.wait_state(started, ProcessState.PAUSED, 60.0)
@@ -67,28 +64,30 @@ def test_process_paused_and_resumed_is_seen_as_such(spawn: Spawn) -> None:
 
 
 def test_pid_recycled_by_another_process_is_never_signalled(spawn: Spawn) -> None:
-    """The same pid with another start time is a stranger: it counts as gone and survives a SIGKILL meant for its forerunner."""
-    stranger = spawn("exec sleep 60")
-    forerunner = replace(stranger, start_ticks=stranger.start_ticks - 1)
-    assert process.state_of(forerunner) is ProcessState.GONE
-    assert not process.send_signal(forerunner, signal.SIGKILL)
-    assert process.wait_gone(forerunner, 0.0)
-    assert process.state_of(stranger) is ProcessState.RUNNING
+    """A process with the same pid but a different start time is a different process."""
+    unrelated = spawn("exec sleep 60")
+    predecessor = replace(unrelated, start_ticks=unrelated.start_ticks - 1)
+    assert process.state_of(predecessor) is ProcessState.GONE
+    assert not process.send_signal(predecessor, signal.SIGKILL)
+    assert process.wait_gone(predecessor, 0.0)
+    assert process.state_of(unrelated) is ProcessState.RUNNING
 
 
 def test_pid_from_before_a_reboot_is_never_signalled(spawn: Spawn) -> None:
-    """Start times of another boot mean nothing, even when pid and start time happen to agree."""
-    stranger = spawn("exec sleep 60")
-    assert not process.send_signal(replace(stranger, boot_id="another boot"), signal.SIGKILL)
-    assert process.state_of(stranger) is ProcessState.RUNNING
+    """Start times from different boots are not comparable, so a matching pid and start time prove nothing."""
+    unrelated = spawn("exec sleep 60")
+    assert not process.send_signal(replace(unrelated, boot_id="another boot"), signal.SIGKILL)
+    assert process.state_of(unrelated) is ProcessState.RUNNING
 
 
-def test_process_whose_first_thread_is_dead_is_not_gone(spawn: Spawn, tmp_path: Path) -> None:
-    """It looks like a zombie, but its other threads still hold its files and ports: a restart would find them taken."""
+def test_process_whose_main_thread_exited_is_still_running(spawn: Spawn, tmp_path: Path) -> None:
+    """The process looks like a zombie, but its other threads still hold the files and ports that a restart
+    needs.
+    """
     started = spawn(f"exec {sys.executable} -S {Path(__file__).with_name('headless.py')}")
     until(
         lambda: psutil.Process(started.pid).status() == psutil.STATUS_ZOMBIE,
-        what="the end of the first thread",
+        what="the exit of the main thread",
     )
     assert process.state_of(started) is ProcessState.RUNNING
     assert not process.wait_gone(started, 0.02)
@@ -96,8 +95,7 @@ def test_process_whose_first_thread_is_dead_is_not_gone(spawn: Spawn, tmp_path: 
     assert process.wait_gone(started, 60.0)
 
 
-def test_wait_gone_returns_false_when_the_time_is_up(spawn: Spawn) -> None:
-    """Waiting for a process that does not end is bounded."""
+def test_wait_gone_returns_false_on_timeout(spawn: Spawn) -> None:
     assert not process.wait_gone(spawn("exec sleep 3600"), 0.02)
 
 
@@ -115,7 +113,7 @@ def test_process_is_signalled_by_a_python_without_pidfds(
 def test_process_is_still_recognized_after_the_system_clock_was_set(
     spawn: Spawn, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Setting the clock moves the boot time that Linux reports, and with it psutil's `create_time` of every process."""
+    """Setting the clock changes the boot time that Linux reports, and with it psutil's `create_time`."""
     started = spawn("exec sleep 60")
     created_at = psutil.Process(started.pid).create_time()
     booted_at = psutil.boot_time()

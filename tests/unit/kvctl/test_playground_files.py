@@ -1,4 +1,4 @@
-"""What a playground writes down: its record, and the nodes' configuration."""
+"""Tests of the files that a playground writes: its record and the nodes' configurations."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.files import PlaygroundFiles, flatten, new_record, next_node, parse_setting
 
 
-def test_create_writes_one_configuration_a_node(tmp_path: Path) -> None:
-    """Every node knows itself, the cluster's identity, and all members."""
+def test_create_writes_one_config_per_node(tmp_path: Path) -> None:
+    """Each config has the node's own settings, the cluster id and all members."""
     settings = {"election": {"timeout_ms_min": 300}, "log.level": 'de"bug', "clock.skew_ms_max": 1.5}
     playground = Playground.create(tmp_path / "pg", 3, 17401, shards=4, settings=settings, command=["x"])
     configs = [tomllib.loads(node.config_path.read_text()) for node in playground.nodes]
@@ -36,8 +36,8 @@ def test_create_writes_one_configuration_a_node(tmp_path: Path) -> None:
     assert playground.uri == "kv://127.0.0.1:17401,127.0.0.1:17402,127.0.0.1:17403"
 
 
-def test_create_with_a_transport_says_so_to_every_node_until_there_is_another(tmp_path: Path) -> None:
-    """What carries gRPC is kvnode's own choice, unless the playground was told; then it is remembered, and can be changed."""
+def test_transport_is_written_to_every_config_and_kept_until_changed(tmp_path: Path) -> None:
+    """If no transport was ever given, the configs leave the choice to kvnode."""
     for transport, written in ((None, None), ("kvwire", "kvwire"), (None, "kvwire"), ("grpcio", "grpcio")):
         playground = Playground.create(tmp_path / "pg", 2, 17401, transport=transport, command=["x"])
         configs = [tomllib.loads(node.config_path.read_text()) for node in playground.nodes]
@@ -45,7 +45,7 @@ def test_create_with_a_transport_says_so_to_every_node_until_there_is_another(tm
 
 
 def test_create_on_an_existing_directory_keeps_the_cluster(tmp_path: Path) -> None:
-    """The identity is minted once; what cannot change is refused by name, settings are added."""
+    """The cluster id stays the same, new settings are added, and a change of a fixed option is rejected."""
     first = Playground.create(tmp_path, 3, 17401, command=["x"])
     again = Playground.create(tmp_path, settings={"log.level": "debug"})
     assert again.cluster_id == first.cluster_id
@@ -59,8 +59,8 @@ def test_create_on_an_existing_directory_keeps_the_cluster(tmp_path: Path) -> No
         Playground.create(tmp_path, shards=16)
 
 
-def test_create_with_zones_deals_them_to_the_nodes_in_turn(tmp_path: Path) -> None:
-    """Each node's file names its own; their number belongs to the cluster as the other facts do."""
+def test_create_assigns_zones_round_robin(tmp_path: Path) -> None:
+    """The number of zones cannot be changed later."""
     playground = Playground.create(tmp_path, 4, 17401, zones=3, command=["x"])
     written = [tomllib.loads(node.config_path.read_text())["node"]["zone"] for node in playground.nodes]
     assert written == [node.zone for node in playground.nodes] == ["z1", "z2", "z3", "z1"]
@@ -69,8 +69,8 @@ def test_create_with_zones_deals_them_to_the_nodes_in_turn(tmp_path: Path) -> No
         Playground.create(tmp_path, zones=2)
 
 
-def test_next_node_stands_where_it_is_told_or_where_the_fewest_are() -> None:
-    """A zone that has lost its only node is still one; without zones nobody gets any, whatever others were given by hand."""
+def test_next_node_gets_the_requested_zone_or_the_least_used_one() -> None:
+    """A zone that lost its only node still counts. A cluster created without zones assigns none by default."""
     record = new_record(4, 17401, 8, zones=3)
     del record.nodes["n3"]
     zones = []
@@ -86,8 +86,8 @@ def test_next_node_stands_where_it_is_told_or_where_the_fewest_are() -> None:
         next_node(plain, "z" * 64)
 
 
-def test_record_from_before_there_were_zones_is_read(tmp_path: Path) -> None:
-    """Its nodes have none, and their files stay as they are."""
+def test_record_without_zone_fields_is_readable(tmp_path: Path) -> None:
+    """The nodes of such a record have no zone, and their configs stay unchanged."""
     playground = Playground.create(tmp_path, 2, 17401, command=["x"])
     before = playground.node("n1").config_path.read_text()
     record = json.loads((tmp_path / "cluster.json").read_text())
@@ -100,14 +100,13 @@ def test_record_from_before_there_were_zones_is_read(tmp_path: Path) -> None:
     assert "zone" not in before
 
 
-def test_clusters_get_different_identities(tmp_path: Path) -> None:
-    """Two playgrounds never take each other for one cluster."""
+def test_playgrounds_get_distinct_cluster_ids(tmp_path: Path) -> None:
     ids = {Playground.create(tmp_path / name, 1, 17401).cluster_id for name in "ab"}
     assert len(ids) == 2
 
 
-def test_create_of_a_small_cluster_wishes_for_three_copies_all_the_same(tmp_path: Path) -> None:
-    """One node holds one; the others come with more nodes."""
+def test_single_node_playground_has_replication_factor_three(tmp_path: Path) -> None:
+    """The missing replicas are created when nodes are added."""
     node = Playground.create(tmp_path, 1, 17401).node("n1")
     assert tomllib.loads(node.config_path.read_text())["cluster"]["replication_factor"] == 3
 
@@ -116,8 +115,8 @@ def test_create_of_a_small_cluster_wishes_for_three_copies_all_the_same(tmp_path
     "name",
     ["node.name", "node.zone", "cluster.id", "cluster.members.n1", "cluster.shards", "election", "a.b.c"],
 )
-def test_setting_that_is_the_playgrounds_own_or_no_field_is_refused(tmp_path: Path, name: str) -> None:
-    """Settings cannot contradict what the playground lays out."""
+def test_reserved_or_malformed_setting_name_is_rejected(tmp_path: Path, name: str) -> None:
+    """A setting must not override a value that the playground manages."""
     with pytest.raises(PlaygroundError, match=f"(cannot set|setting|setting name) {name}"):
         Playground.create(tmp_path / "pg", settings={name: 1})
     assert not (tmp_path / "pg").exists()
@@ -136,20 +135,17 @@ def test_setting_that_is_the_playgrounds_own_or_no_field_is_refused(tmp_path: Pa
         ('tracing.file=""', ("tracing.file", "")),
     ],
 )
-def test_setting_text_is_read_as_toml_or_plain_text(text: str, expected: tuple[str, object]) -> None:
-    """--set takes TOML values, and strings without quotes."""
+def test_setting_value_is_parsed_as_toml_or_as_a_bare_string(text: str, expected: tuple[str, object]) -> None:
     assert parse_setting(text) == expected
 
 
 @pytest.mark.parametrize("text", ["level=debug", "log.level", ".x=1", "="])
-def test_setting_text_without_a_section_is_refused(text: str) -> None:
-    """The error shows the form that is expected."""
+def test_setting_without_a_section_is_rejected_with_the_expected_form(text: str) -> None:
     with pytest.raises(PlaygroundError, match=r"expected section\.field=value"):
         parse_setting(text)
 
 
-def test_setting_is_taken_back_by_none(tmp_path: Path) -> None:
-    """The record and every node's file forget it."""
+def test_none_removes_a_setting_from_the_record_and_all_configs(tmp_path: Path) -> None:
     Playground.create(
         tmp_path, 2, 17401, settings={"log.level": "debug", "log.format": "json"}, command=["x"]
     )
@@ -160,8 +156,8 @@ def test_setting_is_taken_back_by_none(tmp_path: Path) -> None:
     ] * 2
 
 
-def test_configuration_edited_by_hand_stays_until_the_playground_has_another(tmp_path: Path) -> None:
-    """A test may change one node's file; new settings replace it, and a lost file comes back."""
+def test_edited_config_is_kept_until_the_settings_change(tmp_path: Path) -> None:
+    """Tests rely on editing one node's config by hand. A deleted config is recreated."""
     files = PlaygroundFiles(tmp_path)
     playground = Playground.create(tmp_path, 2, 17401, command=["x"])
     first, second = (node.config_path for node in playground.nodes)
@@ -176,8 +172,7 @@ def test_configuration_edited_by_hand_stays_until_the_playground_has_another(tmp
     assert tomllib.loads(first.read_text())["log"] == {"level": "debug"}
 
 
-def test_last_words_are_of_this_start_and_the_cause_comes_first(tmp_path: Path) -> None:
-    """What earlier processes wrote says nothing about this one's end."""
+def test_crash_log_covers_only_the_latest_start_and_puts_the_cause_first(tmp_path: Path) -> None:
     files = PlaygroundFiles(tmp_path)
     playground = Playground.create(tmp_path, 1, 17401, command=["x"])
     log = playground.node("n1").log_path
@@ -198,8 +193,7 @@ def test_last_words_are_of_this_start_and_the_cause_comes_first(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("inside", ["", "deeper"])
-def test_create_in_a_file_is_refused_by_name(tmp_path: Path, inside: str) -> None:
-    """A path that is not a directory is an error of one line, for create and for open."""
+def test_create_and_open_reject_a_path_that_is_not_a_directory(tmp_path: Path, inside: str) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     for make in (Playground.create, Playground):
         with pytest.raises(PlaygroundError, match=r"notes\.txt is not a directory"):
@@ -207,28 +201,24 @@ def test_create_in_a_file_is_refused_by_name(tmp_path: Path, inside: str) -> Non
 
 
 def test_flatten_joins_nested_names() -> None:
-    """Nested and flat settings mean the same."""
     assert flatten({"a": {"b": 1, "c": {"d": 2}}, "e.f": 3}) == {"a.b": 1, "a.c.d": 2, "e.f": 3}
 
 
-def test_open_without_a_playground_says_how_to_start_one(tmp_path: Path) -> None:
-    """A wrong directory is not an empty cluster."""
+def test_open_without_a_playground_fails_and_suggests_up(tmp_path: Path) -> None:
     with pytest.raises(PlaygroundError, match="no playground") as caught:
         Playground(tmp_path)
     assert "kvctl cluster up" in caught.value.hint
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": 99}', '{"format": 1, "nodes": {}}'])
-def test_open_of_a_foreign_record_is_refused(tmp_path: Path, text: str) -> None:
-    """A file that we did not write is named, never overwritten."""
+def test_unrecognized_record_is_rejected_and_left_unchanged(tmp_path: Path, text: str) -> None:
     (tmp_path / "cluster.json").write_text(text)
     with pytest.raises(PlaygroundError, match=r"cluster\.json"):
         Playground(tmp_path)
     assert (tmp_path / "cluster.json").read_text() == text
 
 
-def test_purge_removes_what_the_playground_wrote_and_nothing_else(tmp_path: Path) -> None:
-    """Somebody else's file in the directory survives."""
+def test_purge_removes_only_the_playgrounds_own_files(tmp_path: Path) -> None:
     (tmp_path / "pg").mkdir()
     (tmp_path / "pg" / "notes.txt").write_text("mine")
     playground = Playground.create(tmp_path / "pg", 2, 17401)
@@ -240,7 +230,6 @@ def test_purge_removes_what_the_playground_wrote_and_nothing_else(tmp_path: Path
 
 
 def test_record_survives_a_save_and_load(tmp_path: Path) -> None:
-    """What is written is what is read."""
     playground = Playground.create(
         tmp_path, 2, 17401, settings={"log.level": "debug"}, command=["x", "{config}"]
     )

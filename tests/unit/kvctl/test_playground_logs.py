@@ -13,7 +13,7 @@ from tests.support.kvctl_runner import Screen
 
 
 def test_terminal_gets_columns_without_control_characters(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A line that is not JSON comes first. A logged value cannot send an escape sequence to the terminal."""
+    """A line that is not JSON comes first, and a logged value cannot inject an escape sequence."""
     monkeypatch.setattr(sys, "stdout", Screen(is_terminal=True))
     fields = {
         "timestamp": "2030-01-02T23:53:36.960123Z",

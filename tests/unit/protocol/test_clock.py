@@ -1,4 +1,4 @@
-"""The hybrid logical clock: monotone whatever the wall does, bounded, and deaf to clocks that are far ahead."""
+"""Tests that the hybrid logical clock is monotonic and bounded, and rejects timestamps that are far ahead."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TEN_MINUTES_MS = 600_000
 
 
 def started(wall_ms: int = WALL_MS, bound: int = 0) -> HybridLogicalClock:
-    """A clock whose first bound is durable."""
+    """Return a clock whose first bound is durable."""
     clock = HybridLogicalClock(max_skew_ms=500)
     clock.restore(bound)
     persist(clock, wall_ms)
@@ -22,20 +22,18 @@ def started(wall_ms: int = WALL_MS, bound: int = 0) -> HybridLogicalClock:
 
 
 def persist(clock: HybridLogicalClock, wall_ms: int) -> None:
-    """Makes the wanted bound durable, as the driver does."""
+    """Make the wanted bound durable, as the driver does."""
     wanted = clock.wanted_bound(wall_ms)
     if wanted is not None:
         clock.set_bound(wanted)
 
 
-def test_now_within_one_millisecond_counts_up() -> None:
-    """Stamps of the same millisecond differ in the counter."""
+def test_counter_increments_within_one_millisecond() -> None:
     clock = started()
     assert [clock.now(WALL_MS) for _ in range(3)] == [stamp_at(WALL_MS) + n for n in range(3)]
 
 
-def test_now_with_a_full_counter_spills_into_milliseconds() -> None:
-    """The 65,537th stamp of a millisecond is in the next one, and order is kept."""
+def test_counter_overflows_into_the_next_millisecond() -> None:
     clock = started()
     stamps = [clock.now(WALL_MS) for _ in range(65_537)]
     assert physical_ms(stamps[-2]) == WALL_MS
@@ -43,8 +41,8 @@ def test_now_with_a_full_counter_spills_into_milliseconds() -> None:
     assert stamps == sorted(set(stamps))
 
 
-def test_now_without_a_durable_bound_breaks_an_invariant() -> None:
-    """No stamp leaves before a restart could know that it must be above it."""
+def test_now_without_a_durable_bound_violates_an_invariant() -> None:
+    """Without a durable bound, the node could issue the same timestamp again after a restart."""
     clock = HybridLogicalClock(max_skew_ms=500)
     with pytest.raises(InvariantViolated):
         clock.now(WALL_MS)
@@ -53,8 +51,8 @@ def test_now_without_a_durable_bound_breaks_an_invariant() -> None:
         clock.now(WALL_MS)
 
 
-def test_now_after_a_jump_back_stays_above_and_after_a_jump_forward_stays_below_the_bound() -> None:
-    """Ten minutes back and forth with a disk that is not heard of: the counter keeps stamps increasing."""
+def test_timestamps_increase_and_stay_below_the_bound_when_wall_time_jumps() -> None:
+    """Wall time jumps ten minutes in each direction, and no new bound becomes durable."""
     clock = started()
     stamps = [
         clock.now(wall_ms)
@@ -71,8 +69,7 @@ def test_now_after_a_jump_back_stays_above_and_after_a_jump_forward_stays_below_
     assert stamps[-1] < clock.bound
 
 
-def test_now_after_a_jump_forward_follows_wall_time_once_the_bound_is_durable() -> None:
-    """A slow disk delays the physical part, and no longer than it takes."""
+def test_clock_follows_a_forward_jump_once_the_new_bound_is_durable() -> None:
     clock = started()
     later_ms = WALL_MS + TEN_MINUTES_MS
     assert physical_ms(clock.now(later_ms)) < later_ms
@@ -84,8 +81,11 @@ def test_now_after_a_jump_forward_follows_wall_time_once_the_bound_is_durable() 
     ("ahead_ms", "accepted"),
     [(-TEN_MINUTES_MS, True), (0, True), (500, True), (501, False), (TEN_MINUTES_MS, False)],
 )
-def test_observe_at_the_skew_bound_accepts_or_refuses(ahead_ms: int, accepted: bool) -> None:
-    """500 ms ahead is believed, 501 ms is refused and leaves the clock where it was."""
+def test_observe_rejects_timestamps_beyond_the_maximum_skew(ahead_ms: int, accepted: bool) -> None:
+    """A timestamp 500 ms ahead is accepted.
+
+    One that is 501 ms ahead is rejected and does not change the clock.
+    """
     clock = started()
     before = clock.now(WALL_MS)
     remote = stamp_at(WALL_MS + ahead_ms) + 7
@@ -93,16 +93,15 @@ def test_observe_at_the_skew_bound_accepts_or_refuses(ahead_ms: int, accepted: b
     assert clock.now(WALL_MS) == (max(before, remote) if accepted else before) + 1
 
 
-def test_observe_of_a_chain_of_stamps_never_ratchets_beyond_the_skew() -> None:
-    """Remote stamps that each claim a little more cannot drag the clock further than wall time plus skew."""
+def test_increasing_remote_timestamps_cannot_ratchet_the_clock_beyond_the_skew() -> None:
     clock = started()
     for ahead_ms in range(0, 5_000, 100):
         clock.observe(stamp_at(WALL_MS + ahead_ms), WALL_MS)
     assert physical_ms(clock.last) <= WALL_MS + 500
 
 
-def test_observe_of_a_stamp_beyond_the_durable_bound_is_refused() -> None:
-    """A remote stamp never uses up the bound: the next stamp would have to be above it."""
+def test_observe_rejects_a_timestamp_beyond_the_durable_bound() -> None:
+    """The next local timestamp would have to exceed the bound."""
     clock = started()
     later_ms = WALL_MS + BOUND_AHEAD_MS
     assert not clock.observe(stamp_at(later_ms), later_ms)
@@ -111,8 +110,7 @@ def test_observe_of_a_stamp_beyond_the_durable_bound_is_refused() -> None:
     assert clock.observe(stamp_at(later_ms), later_ms)
 
 
-def test_wanted_bound_is_asked_for_when_less_than_two_seconds_are_left() -> None:
-    """A new bound is four seconds ahead, and none is wanted while two are left."""
+def test_new_bound_is_wanted_when_less_than_two_seconds_remain() -> None:
     clock = started()
     clock.now(WALL_MS)
     assert clock.bound == stamp_at(WALL_MS + 4_000)
@@ -120,8 +118,8 @@ def test_wanted_bound_is_asked_for_when_less_than_two_seconds_are_left() -> None
     assert clock.wanted_bound(WALL_MS + 2_001) == stamp_at(WALL_MS + 6_001)
 
 
-def test_seal_lets_the_next_life_go_on_where_this_one_ended() -> None:
-    """After a clean stop a node is not ahead of the others: its next stamp is the wall's, or one above its last."""
+def test_restart_after_seal_continues_from_the_last_timestamp() -> None:
+    """After a clean stop, the node does not restart ahead of its peers."""
     before = started()
     last = before.now(WALL_MS)
     after = started(WALL_MS, bound=before.seal())
@@ -129,16 +127,16 @@ def test_seal_lets_the_next_life_go_on_where_this_one_ended() -> None:
     assert after.now(WALL_MS + 7) == stamp_at(WALL_MS + 7)
 
 
-def test_now_after_seal_breaks_an_invariant() -> None:
-    """Such a stamp could be given out again by the next life."""
+def test_now_after_seal_violates_an_invariant() -> None:
+    """The next incarnation could issue the same timestamp again."""
     clock = started()
     clock.seal()
     with pytest.raises(InvariantViolated):
         clock.now(WALL_MS)
 
 
-def test_crash_loop_puts_the_clock_ahead_by_no_more_than_it_takes() -> None:
-    """A hundred crashes, three seconds apart, each with a new bound: the node stays within six seconds of wall time."""
+def test_crash_loop_keeps_the_clock_close_to_wall_time() -> None:
+    """After each of a hundred crashes three seconds apart, the clock is at most six seconds ahead."""
     clock = started()
     for crash in range(100):
         wall_ms = WALL_MS + crash * 3_000
@@ -146,15 +144,14 @@ def test_crash_loop_puts_the_clock_ahead_by_no_more_than_it_takes() -> None:
         assert physical_ms(clock.now(wall_ms)) - wall_ms <= 6_000
 
 
-def test_set_bound_going_back_breaks_an_invariant() -> None:
-    """A lower bound would permit the same stamps again after a restart."""
+def test_lowering_the_bound_violates_an_invariant() -> None:
+    """A lower bound would allow the same timestamps again after a restart."""
     clock = started()
     with pytest.raises(InvariantViolated):
         clock.set_bound(clock.bound - 1)
 
 
-def test_restore_with_a_wall_clock_ten_minutes_back_continues_above_the_bound() -> None:
-    """A restart with a wrong wall clock gives no stamp of the life before."""
+def test_restart_with_wall_time_set_back_continues_above_the_bound() -> None:
     before = started()
     last = [before.now(WALL_MS + ms) for ms in range(100)][-1]
     after = started(WALL_MS - TEN_MINUTES_MS, bound=before.bound)
@@ -177,14 +174,14 @@ steps = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(steps)
-def test_any_life_of_a_clock_gives_strictly_increasing_stamps_below_the_bound(
-    life: list[tuple[str, int]],
+def test_timestamps_strictly_increase_below_the_bound_under_any_events(
+    events: list[tuple[str, int]],
 ) -> None:
-    """Jumps, remote stamps, late bounds and restarts in any order: stamps increase, and never reach the durable bound."""
+    """The events are wall time jumps, remote timestamps, late bounds and restarts, in any order."""
     wall_ms = WALL_MS
     clock = started()
     last = 0
-    for what, amount in life:
+    for what, amount in events:
         if what in ("jump", "pass"):
             wall_ms += amount
         elif what == "now":
@@ -203,8 +200,7 @@ def test_any_life_of_a_clock_gives_strictly_increasing_stamps_below_the_bound(
             clock = started(wall_ms, bound=clock.seal() if what == "clean restart" else clock.bound)
 
 
-def test_clock_remembers_how_far_others_were_ahead() -> None:
-    """The furthest stamp of all, refused ones too, which are counted; stamps of the past say nothing."""
+def test_clock_tracks_the_largest_observed_skew_and_counts_rejections() -> None:
     clock = HybridLogicalClock(max_skew_ms=500)
     clock.set_bound(stamp_at(20_000))
     for ahead_ms in (-1_000, 0, 300, 20):

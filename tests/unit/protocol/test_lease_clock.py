@@ -1,8 +1,9 @@
-"""The model of "never early" (invariant 19): the real clock and the holder's real rule, over a log as Raft guarantees it.
+"""A randomized model check that a lease never expires early (invariant 19).
 
-An adversary chooses the rates of all clocks, and changes them; how long requests travel; when leaders pause, start their clocks
-and are replaced; and how much of what a leader had not committed survives it. Each of the argument's premises is then taken
-away, and the model must find a lease that ends early.
+The model runs the real lease clock and the holder's real deadline rule over a log with Raft's guarantees. An
+adversary chooses and varies the clock rates and request delays. It also chooses when leaders pause, start
+their clocks and are replaced, and how many uncommitted entries survive. When any premise of the safety
+argument is removed, the model must find an early expiry.
 """
 
 from __future__ import annotations
@@ -22,16 +23,16 @@ STEPS = 150
 
 @dataclass
 class Entry:
-    """Any may end the lease; one with `promised` renews it first."""
+    """A log entry, which renews the lease if `promised` is set and otherwise may expire it."""
 
     age_ms: int
     proposed: float
     promised: float | None
-    """The holder's deadline, should it hear of this renewal; as `proposed` on the holder's clock."""
+    """The holder's deadline if it learns of this renewal. Like `proposed`, it is on the holder's clock."""
 
 
 class Model:
-    """Three nodes' clocks and the holder's, the last; `flaw` names a premise that does not hold."""
+    """The clocks of three nodes and, at index 3, of the lease holder. `flaw` names a premise to violate."""
 
     def __init__(self, seed: int, flaw: str = "") -> None:
         self.rng = random.Random(seed)
@@ -45,10 +46,10 @@ class Model:
         self.term = 1
         self.committed = 0
         self.log: list[Entry] = []
-        self.travelling: list[float] = []
+        self.in_flight: list[float] = []
 
     def wait(self, seconds: float) -> None:
-        """True time passes."""
+        """Advance real time, and each clock at its own rate."""
         self.cached = list(self.times)
         for who in range(4):
             worst = -self.drift if who == 3 else self.drift
@@ -57,7 +58,7 @@ class Model:
             )
 
     def propose(self, sent: float | None = None) -> None:
-        """An entry; with `sent`, a renewal."""
+        """Append an entry, which is a renewal if `sent` gives the time at which the holder sent it."""
         age_ms = self.clocks[self.leader].read(self.term)
         promised = None
         if sent is not None:
@@ -67,7 +68,7 @@ class Model:
         self.log.append(Entry(age_ms, self.times[3], promised))
 
     def start_clock(self) -> None:
-        """The leader has applied its first entry, and so all before."""
+        """Start the leader's lease clock, as happens once it has applied the first entry of its term."""
         leader = self.leader
         clock = self.clocks[self.leader]
         self.committed = len(self.log)
@@ -80,7 +81,7 @@ class Model:
             )
 
     def step(self) -> None:
-        """Whatever the adversary likes."""
+        """Take one random step of the adversary."""
         rng = self.rng
         what = self.rng.random()
         if what < 0.7:
@@ -88,9 +89,9 @@ class Model:
             if rng.random() < 0.8:
                 self.propose()
         elif what < 0.76:
-            self.travelling.append(self.times[3])
-            while self.travelling and rng.random() < 0.8:
-                self.propose(self.travelling.pop(rng.randrange(len(self.travelling))))
+            self.in_flight.append(self.times[3])
+            while self.in_flight and rng.random() < 0.8:
+                self.propose(self.in_flight.pop(rng.randrange(len(self.in_flight))))
         elif what < 0.95:
             self.start_clock()
         else:
@@ -99,7 +100,7 @@ class Model:
             self.term = self.term + 1
 
     def margins(self) -> list[float]:
-        """Runs; for each time that the lease ended, how long behind its holder's deadline that entry was proposed."""
+        """Run the model, and return for each expiry how long after the holder's deadline it was proposed."""
         for _ in range(STEPS):
             self.step()
         age_ms = 0
@@ -117,8 +118,8 @@ class Model:
         return margins
 
 
-def test_lease_over_leaders_pauses_and_drift_never_ends_early() -> None:
-    """And the adversary comes close."""
+def test_lease_never_expires_early_despite_elections_pauses_and_drift() -> None:
+    """The smallest margin is under 5 ms, which shows that the adversary comes close to the limit."""
     margins = [margin for seed in range(RUNS) for margin in Model(seed).margins()]
     assert len(margins) > RUNS
     assert 0 <= min(margins) < 0.005
@@ -134,13 +135,12 @@ def test_lease_over_leaders_pauses_and_drift_never_ends_early() -> None:
         "cached time",
     ],
 )
-def test_model_without_a_premise_finds_an_early_end(flaw: str) -> None:
-    """Each is needed, and the model can tell."""
+def test_model_finds_an_early_expiry_if_any_premise_is_violated(flaw: str) -> None:
     assert any(margin < 0 for seed in range(RUNS) for margin in Model(seed, flaw).margins())
 
 
-def test_clock_of_a_paused_leader_takes_one_step() -> None:
-    """And says nothing in another term."""
+def test_lease_time_advances_by_at_most_one_step_over_a_pause() -> None:
+    """The clock reads 0 in any other term."""
     clock = LeaseClock()
     clock.start(3, 1_000, iter((10.0, 10.25, 70.0)).__next__)
     assert [clock.read(3), clock.read(3), clock.read(4)] == [1_250, 1_250 + STEP_MAX * 1000, 0]

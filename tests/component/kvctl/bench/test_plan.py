@@ -1,4 +1,4 @@
-"""The small languages of the options, and what contradicts what."""
+"""Tests of how `kvctl bench` parses its options and rejects conflicting ones."""
 
 from __future__ import annotations
 
@@ -22,22 +22,20 @@ from tests.support.kvctl_runner import Run
         (".5s", 0.5),
     ],
 )
-def test_durations_with_and_without_units_are_seconds(text: str, seconds: float) -> None:
-    """What people write."""
+def test_parse_duration_returns_seconds_with_or_without_a_unit(text: str, seconds: float) -> None:
     assert parse_duration(text, "--duration") == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("text", ["", "s", "-1s", "10 seconds", "1e3", "nan", "10s5"])
-def test_durations_that_are_none_are_refused_with_the_option(text: str) -> None:
-    """The message names the option and has an example."""
+def test_invalid_duration_error_names_the_option_and_gives_an_example(text: str) -> None:
     with pytest.raises(CliError) as failed:
         parse_duration(text, "--warmup")
     assert "--warmup" in failed.value.message
     assert "--warmup 10s" in failed.value.hint
 
 
-def test_mix_of_any_weights_becomes_shares_in_the_order_of_the_table() -> None:
-    """Percentages need not add up to 100; other commands' names are understood; a weight may be left out."""
+def test_parse_mix_normalizes_weights_in_canonical_order() -> None:
+    """Weights need not add up to 100 and may be omitted, and `get` and `put` are accepted as aliases."""
     assert parse_mix("write=1,read=3") == {"read": 0.75, "write": 0.25}
     assert list(parse_mix("range, put=1, get=1")) == ["read", "write", "range"]
     assert parse_mix("read=1,txn=0") == {"read": 1.0}
@@ -55,15 +53,13 @@ def test_mix_of_any_weights_becomes_shares_in_the_order_of_the_table() -> None:
         ("read=0", "all shares are 0"),
     ],
 )
-def test_mix_with_a_mistake_is_refused_with_the_part(text: str, words: str) -> None:
-    """The message says which part."""
+def test_invalid_mix_error_names_the_bad_part(text: str, words: str) -> None:
     with pytest.raises(CliError) as failed:
         parse_mix(text)
     assert words in failed.value.message
 
 
-def test_value_sizes_are_one_number_or_two_bounds() -> None:
-    """And nothing else."""
+def test_parse_sizes_accepts_only_a_number_or_a_range() -> None:
     assert parse_sizes("100") == (100, 100)
     assert parse_sizes("64 - 4096") == (64, 4096)
     assert parse_sizes("0") == (0, 0)
@@ -78,16 +74,14 @@ def test_value_sizes_are_one_number_or_two_bounds() -> None:
         assert words in failed.value.message
 
 
-def test_shares_of_processes_add_up_to_the_whole() -> None:
-    """As equal as can be."""
+def test_process_shares_are_balanced_and_sum_to_the_total() -> None:
     for total in (0, 1, 7, 100):
         shares = [share(total, 4, index) for index in range(4)]
         assert sum(shares) == total
         assert max(shares) - min(shares) <= 1
 
 
-def test_keys_of_processes_are_all_keys_once() -> None:
-    """Nobody's key is loaded twice, or not at all."""
+def test_each_key_is_assigned_to_exactly_one_process() -> None:
     shared = plan(keys=10, processes=3)
     assert sorted(number for index in range(3) for number in shared.keys_of(index)) == list(range(10))
     assert shared.key(7) == b"bench/00000007"
@@ -108,16 +102,15 @@ def test_keys_of_processes_are_all_keys_once() -> None:
         ({"max_staleness_s": 1.0}, "--max-staleness"),
     ],
 )
-def test_plan_with_a_contradiction_is_refused_by_its_option(changes: dict[str, object], words: str) -> None:
-    """Before anything is started."""
+def test_invalid_plan_error_names_the_option(changes: dict[str, object], words: str) -> None:
     check(plan())
     with pytest.raises(CliError) as failed:
         check(plan(**changes))
     assert words in failed.value.message
 
 
-def test_bench_without_a_cluster_says_so_at_once(run: Run) -> None:
-    """No process is started for a cluster that is not there; the exit code is that of other commands."""
+def test_bench_without_a_cluster_fails_with_connect_failed(run: Run) -> None:
+    """The exit code is the same as for other commands that cannot connect."""
     result = run("bench", "-e", "127.0.0.1:1", "-o", "json")
     assert result.code == 4
     assert result.error["reason"] == "CONNECT_FAILED"
@@ -135,18 +128,21 @@ def test_bench_without_a_cluster_says_so_at_once(run: Run) -> None:
         ("--sample-ratio", "0.5"),
     ],
 )
-def test_bench_with_a_wrong_command_line_is_a_usage_error(run: Run, arguments: tuple[str, ...]) -> None:
-    """Found before the cluster is asked."""
+def test_bench_with_invalid_arguments_is_a_usage_error(run: Run, arguments: tuple[str, ...]) -> None:
+    """The arguments are validated before kvctl connects to the cluster."""
     result = run("bench", "-e", "127.0.0.1:1", *arguments)
     assert result.code == 2
     assert "error:" in result.err
 
 
-def test_help_does_not_load_what_only_a_run_needs() -> None:
-    """`kvctl --help` stays quick: histograms, rich and the SDK come with the run."""
+def test_importing_kvctl_does_not_load_bench_dependencies() -> None:
+    """Importing the histogram library and the SDK only for a run keeps `kvctl --help` fast."""
     import subprocess
     import sys
 
-    code = "import sys, kvctl.app; print([n for n in ('hdrh', 'kvclient', 'grpc', 'kvctl.bench.plan') if n in sys.modules])"
+    code = (
+        "import sys, kvctl.app; "
+        "print([n for n in ('hdrh', 'kvclient', 'grpc', 'kvctl.bench.plan') if n in sys.modules])"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

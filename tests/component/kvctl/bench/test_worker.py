@@ -1,4 +1,4 @@
-"""One process of a run, inside the test's own, at a cluster that is honest and in memory."""
+"""Tests of a benchmark worker, run in the test's process against an in-memory fake cluster."""
 
 from __future__ import annotations
 
@@ -28,38 +28,41 @@ PR_GET_TIMERSLACK = 30
 
 
 def keys_in(cluster: FakeCluster) -> dict[bytes, bytes]:
-    """What the cluster holds."""
+    """Return the keys and values that the cluster stores."""
     tables = [shard.tables[-1] for shard in cluster.shards]
     return {
         key: record.value for table in tables for key, record in table.items() if record.value is not None
     }
 
 
-async def work(
+async def run_worker(
     planned: Plan, index: int = 0, on_ready: Callable[[int, Worker], None] = lambda number, worker: None
 ) -> list[Message]:
-    """Run a process through all of its phases, each at once; what it said. `on_ready` is told of each phase's beginning."""
-    said: list[Message] = []
+    """Run a worker through all its phases without delay, and return the messages that it sent.
+
+    `on_ready` is called at the start of each phase, with the phase's number.
+    """
+    messages: list[Message] = []
     loop = asyncio.get_running_loop()
 
-    def hear(message: Message) -> None:
-        said.append(message)
+    def on_message(message: Message) -> None:
+        messages.append(message)
         if isinstance(message, Ready):
             worker.on_order(Go(loop.time()))
-            on_ready(sum(isinstance(one, Ready) for one in said), worker)
+            on_ready(sum(isinstance(one, Ready) for one in messages), worker)
 
-    worker = Worker(planned, 0, hear)
+    worker = Worker(planned, 0, on_message)
     await worker.run()
-    return said
+    return messages
 
 
-def at(cluster: FakeCluster, **changes: Any) -> Plan:
-    """A plan for the cluster."""
+def plan_for(cluster: FakeCluster, **changes: Any) -> Plan:
+    """Return a plan that targets `cluster`."""
     return plan(endpoints=tuple(cluster.endpoints.split(",")), **changes)
 
 
-async def test_worker_loads_measures_and_cleans_up_its_own_keys_only() -> None:
-    """Every key is loaded; as many operations are noted as were ordered; afterwards other people's keys are as they were."""
+async def test_worker_loads_measures_and_cleans_up_only_its_own_keys() -> None:
+    """The worker loads every key, records the requested number of operations, and leaves other keys intact."""
     async with FakeCluster() as cluster:
         loaded: dict[bytes, bytes] = {}
 
@@ -70,34 +73,40 @@ async def test_worker_loads_measures_and_cleans_up_its_own_keys_only() -> None:
         others = b"benchmark/7", b"bench/other", b"bench/00000100"
         for key in others:
             cluster.shards[0].append(key, b"mine", True)
-        said = await work(at(cluster, load=True, clean=True, operations=60), on_ready=on_ready)
+        messages = await run_worker(
+            plan_for(cluster, load=True, clean=True, operations=60), on_ready=on_ready
+        )
         assert {key: len(value) for key, value in loaded.items() if key not in others}.keys() == {
             b"bench/%08d" % number for number in range(100)
         }
         assert all(10 <= len(value) <= 20 for key, value in loaded.items() if key not in others)
         assert keys_in(cluster) == dict.fromkeys(others, b"mine")
-    noted = Counter[str]()
-    for sample in said:
+    recorded = Counter[str]()
+    for sample in messages:
         if isinstance(sample, Sample):
-            noted.update({kind: len(array("Q", found.latencies_us)) for kind, found in sample.kinds.items()})
+            recorded.update(
+                {kind: len(array("Q", found.latencies_us)) for kind, found in sample.kinds.items()}
+            )
             assert not any(found.errors or found.absent for found in sample.kinds.values())
-    assert noted.total() == 60
-    assert sum(message.keys for message in said if isinstance(message, Progress)) == 200
-    others_said = [type(message) for message in said if not isinstance(message, Sample | Progress)]
-    assert others_said == [Ready, Ready, Finished, Ready, Ready]
+    assert recorded.total() == 60
+    assert sum(message.keys for message in messages if isinstance(message, Progress)) == 200
+    other_messages = [type(message) for message in messages if not isinstance(message, Sample | Progress)]
+    assert other_messages == [Ready, Ready, Finished, Ready, Ready]
 
 
 @pytest.mark.parametrize(
     "levels", [{}, {"read_consistency": "session", "write_consistency": "eventual", "acks": 2}]
 )
-async def test_worker_does_every_kind_of_operation_without_an_error(levels: dict[str, Any]) -> None:
-    """Reads, writes, deletions, compare-and-sets, transactions and ranges; strong, and as weak as they can be."""
+async def test_worker_runs_every_kind_of_operation_without_errors(levels: dict[str, Any]) -> None:
+    """The mix runs once with strong consistency, and once with session reads and eventual writes."""
     async with FakeCluster() as cluster:
         mix = {kind: 1 / len(KINDS) for kind in KINDS}
-        said = await work(at(cluster, mix=mix, concurrency=1, operations=120, rate=1e6, load=True, **levels))
+        messages = await run_worker(
+            plan_for(cluster, mix=mix, concurrency=1, operations=120, rate=1e6, load=True, **levels)
+        )
     counted = Counter[str]()
     errors = Counter[str]()
-    for sample in said:
+    for sample in messages:
         if isinstance(sample, Sample):
             for kind, found in sample.kinds.items():
                 counted[kind] += len(array("Q", found.latencies_us))
@@ -107,50 +116,48 @@ async def test_worker_does_every_kind_of_operation_without_an_error(levels: dict
     assert not errors
 
 
-async def test_worker_counts_refusals_as_errors_of_their_operations() -> None:
-    """The run goes on."""
+async def test_worker_counts_rejected_operations_as_errors_and_continues() -> None:
     async with FakeCluster(nodes=1) as cluster:
         cluster.nodes["n1"].refusals.extend([(lambda kind, key: kind == "get", OVERLOADED)] * 1_000)
-        said = await work(at(cluster, mix={"read": 1.0}, operations=4, timeout_s=0.2))
+        messages = await run_worker(plan_for(cluster, mix={"read": 1.0}, operations=4, timeout_s=0.2))
     errors = Counter[str]()
-    for sample in said:
+    for sample in messages:
         if isinstance(sample, Sample):
             for found in sample.kinds.values():
                 errors.update(found.errors)
     assert errors.total() == 4
 
 
-async def test_worker_whose_keys_cannot_be_loaded_fails() -> None:
-    """A load on keys that are not there would measure something else."""
+async def test_worker_fails_if_keys_cannot_be_loaded() -> None:
+    """A run against missing keys would measure a different workload."""
     async with FakeCluster(nodes=1) as cluster:
         cluster.nodes["n1"].refusals.append((lambda kind, key: kind == "put", NO_SPACE))
         with pytest.raises(KvError, match="NO_SPACE"):
-            await work(at(cluster, load=True))
+            await run_worker(plan_for(cluster, load=True))
 
 
-async def test_worker_told_to_stop_in_the_warm_up_measures_nothing() -> None:
-    """It goes through its phases at once; what is to be cleaned up is."""
+async def test_worker_stopped_during_warmup_measures_nothing_and_cleans_up() -> None:
     async with FakeCluster() as cluster:
 
         def on_ready(number: int, worker: Worker) -> None:
             if number == 2:
                 asyncio.get_running_loop().call_later(0.02, worker.on_order, Stop())
 
-        said = await work(at(cluster, load=True, clean=True, warmup_s=3_600.0), on_ready=on_ready)
+        messages = await run_worker(
+            plan_for(cluster, load=True, clean=True, warmup_s=3_600.0), on_ready=on_ready
+        )
         assert keys_in(cluster) == {}
-    (end,) = [message for message in said if isinstance(message, Finished)]
+    (end,) = [message for message in messages if isinstance(message, Finished)]
     assert end.ended_s == 0.0
-    assert not any(isinstance(message, Sample) for message in said)
+    assert not any(isinstance(message, Sample) for message in messages)
 
 
 @pytest.mark.parametrize(("ratio", "spans"), [(1.0, 30), (0.0, 0)])
-async def test_worker_writes_spans_of_measured_operations_alone(
-    tmp_path: Path, ratio: float, spans: int
-) -> None:
-    """Neither loading nor the warm-up is traced; what is chosen is written, with the service's name."""
+async def test_worker_traces_only_measured_operations(tmp_path: Path, ratio: float, spans: int) -> None:
+    """Loading and warmup are not traced, and the sampled spans carry the service name."""
     path = tmp_path / "spans.jsonl"
     async with FakeCluster() as cluster:
-        planned = at(
+        planned = plan_for(
             cluster,
             mix={"read": 1.0},
             operations=30,
@@ -159,7 +166,7 @@ async def test_worker_writes_spans_of_measured_operations_alone(
             traces=str(path),
             sample_ratio=ratio,
         )
-        await work(planned)
+        await run_worker(planned)
     resources = [
         resource for line in path.read_text().splitlines() for resource in json.loads(line)["resourceSpans"]
     ]
@@ -172,8 +179,8 @@ async def test_worker_writes_spans_of_measured_operations_alone(
     assert all(name in resource["resource"]["attributes"] for resource in resources)
 
 
-def test_flush_moments_include_the_ends_of_intervals_and_of_the_run() -> None:
-    """Each with the interval that it belongs to."""
+def test_flush_times_include_the_end_of_each_interval_and_of_the_run() -> None:
+    """Each flush time is paired with the number of its interval."""
     moments = list(itertools.islice(flush_moments(100.0, 1.0, 101.3), 7))
     assert moments == [(100.25, 0), (100.5, 0), (100.75, 0), (101.0, 0), (101.25, 1), (101.3, 1), (101.5, 1)]
     assert list(itertools.islice(flush_moments(0.0, 0.1, 0.2), 3)) == [
@@ -183,16 +190,16 @@ def test_flush_moments_include_the_ends_of_intervals_and_of_the_run() -> None:
     ]
 
 
-def test_flushes_after_the_measured_time_say_so() -> None:
-    """What ends then is in the percentiles, and not in the rate."""
+def test_flushes_after_the_measurement_period_are_marked_late() -> None:
+    """Operations that complete after the period count towards the percentiles but not the throughput."""
 
     async def main(loop: SimulatedLoop) -> list[tuple[int, bool]]:
-        said: list[Any] = []
-        flushes = _Flushes(0.0, 1.0, 1.5, Notes(["read"]), said.append)
+        messages: list[Any] = []
+        flushes = _Flushes(0.0, 1.0, 1.5, Notes(["read"]), messages.append)
         await asyncio.sleep(1.9)
         flushes.end()
         await asyncio.sleep(10.0)
-        return [(sample.interval, sample.in_time) for sample in said]
+        return [(sample.interval, sample.in_time) for sample in messages]
 
     assert run(main, 1) == [*[(0, True)] * 4, *[(1, True)] * 2, (1, False), (1, False)]
 

@@ -1,4 +1,4 @@
-"""Distributions of keys and kinds, checked against their laws; seeds are fixed, so that chance decides nothing."""
+"""Statistical tests of the benchmark's key and operation distributions. Fixed seeds make them deterministic."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ DRAWS = 200_000
 
 
 def chi_square(counts: list[int], expected: list[float]) -> float:
-    """Pearson's statistic, divided by its degrees of freedom: about 1 where the law holds."""
+    """Return Pearson's statistic per degree of freedom, which is about 1 if the distribution fits."""
     return sum((count - mean) ** 2 / mean for count, mean in zip(counts, expected, strict=True)) / (
         len(counts) - 1
     )
 
 
-def test_uniform_keys_are_all_drawn_alike() -> None:
-    """Chi-square over a hundred keys; 1.5 is far beyond chance (p < 0.001)."""
+def test_uniform_draws_all_keys_equally_often() -> None:
+    """With a hundred keys, a reduced chi-square above 1.5 has p < 0.001."""
     keys = Uniform(100, random.Random(1))
     counts = Counter(keys.read() for _ in range(DRAWS))
     assert set(counts) == set(range(100))
@@ -30,14 +30,13 @@ def test_uniform_keys_are_all_drawn_alike() -> None:
 
 
 @pytest.mark.parametrize(("n", "theta"), [(10, 0.5), (1_000, 0.99), (50_000, 0.2), (50_000, 0.99)])
-def test_zeta_by_its_series_is_the_plain_sum(n: int, theta: float) -> None:
-    """Beyond a thousand terms, too."""
+def test_zeta_approximation_matches_the_direct_sum(n: int, theta: float) -> None:
     assert zeta(n, theta) == pytest.approx(sum(i**-theta for i in range(1, n + 1)), rel=1e-10)
 
 
 @pytest.mark.parametrize("theta", [0.5, 0.8, 0.99])
-def test_zipf_keys_follow_the_law_of_their_rank(theta: float) -> None:
-    """The first two ranks exactly; beyond, the paper's approximation prefers low ranks a little: 5 % of the first ten."""
+def test_zipf_frequencies_follow_zipfs_law(theta: float) -> None:
+    """The first two ranks are exact. The paper's approximation overweights the first ten by about 5 %."""
     n = 10_000
     keys = Zipf(n, theta, random.Random(2))
     counts = Counter(keys.read() for _ in range(DRAWS))
@@ -52,16 +51,15 @@ def test_zipf_keys_follow_the_law_of_their_rank(theta: float) -> None:
 
 
 @pytest.mark.parametrize("n", [1, 2, 3])
-def test_zipf_of_very_few_keys_stays_inside_of_them(n: int) -> None:
-    """Where the formula has no middle."""
+def test_zipf_with_very_few_keys_stays_in_range(n: int) -> None:
     keys = Zipf(n, 0.99, random.Random(3))
     counts = Counter(keys.read() for _ in range(10_000))
     assert sorted(counts) == list(range(n))
     assert counts[0] == max(counts.values())
 
 
-def test_hotspot_gives_most_operations_to_a_few_keys() -> None:
-    """80 % of the operations meet 20 % of the keys; inside of each part all are alike."""
+def test_hotspot_sends_most_operations_to_the_hot_keys() -> None:
+    """80 % of the operations go to 20 % of the keys, and both groups of keys are uniform."""
     keys = Hotspot(100, random.Random(4))
     counts = Counter(keys.read() for _ in range(DRAWS))
     hot = int(100 * HOT_KEYS)
@@ -69,13 +67,11 @@ def test_hotspot_gives_most_operations_to_a_few_keys() -> None:
     assert chi_square([counts[key] for key in range(100)], means) < 1.5
 
 
-def test_hotspot_of_one_key_draws_it() -> None:
-    """Where no cold key is left."""
+def test_hotspot_works_with_a_single_key() -> None:
     assert {Hotspot(1, random.Random(5)).read() for _ in range(100)} == {0}
 
 
-def test_latest_writes_go_round_and_reads_follow_them() -> None:
-    """The key written last is read most, then the one before it, across the end of the round."""
+def test_latest_writes_wrap_around_and_reads_prefer_recent_writes() -> None:
     keys = Latest(range(1, 100, 2), 0.99, random.Random(6))
     assert [keys.write() for _ in range(52)] == [*range(1, 100, 2), 1, 3]
     counts = Counter(keys.read() for _ in range(DRAWS))
@@ -83,22 +79,20 @@ def test_latest_writes_go_round_and_reads_follow_them() -> None:
     assert set(counts) <= set(range(1, 100, 2))
 
 
-def test_latest_before_any_write_reads_what_was_loaded_last() -> None:
-    """Loading writes the keys in order."""
+def test_latest_prefers_the_last_loaded_key_before_any_write() -> None:
+    """Loading writes the keys in order, so the highest key is the most recent."""
     keys = Latest(range(50), 0.99, random.Random(7))
     assert Counter(keys.read() for _ in range(10_000)).most_common(1)[0][0] == 49
 
 
-def test_kinds_of_operations_come_in_the_shares_of_the_mix() -> None:
-    """Chi-square over six kinds."""
+def test_operation_kinds_follow_the_mix() -> None:
     mix = {"read": 0.5, "write": 0.2, "delete": 0.1, "cas": 0.1, "txn": 0.06, "range": 0.04}
     workload = Workload(plan(mix=mix), 0)
     counts = Counter(workload.kind() for _ in range(DRAWS))
     assert chi_square([counts[kind] for kind in mix], [DRAWS * share for share in mix.values()]) < 3
 
 
-def test_workload_of_one_seed_is_the_same_again_and_others_differ() -> None:
-    """By seed, and by process."""
+def test_workload_is_reproducible_and_differs_by_seed_and_process() -> None:
 
     def drawn(seed: int, index: int) -> list[object]:
         workload = Workload(plan(seed=seed, processes=2), index)
@@ -108,16 +102,14 @@ def test_workload_of_one_seed_is_the_same_again_and_others_differ() -> None:
     assert len({str(drawn(seed, index)) for seed in (1, 2) for index in (0, 1)}) == 4
 
 
-def test_values_have_every_size_between_the_bounds() -> None:
-    """Both bounds included."""
+def test_value_sizes_are_uniform_between_inclusive_bounds() -> None:
     workload = Workload(plan(value_size_bytes_min=3, value_size_bytes_max=6), 0)
     sizes = Counter(len(workload.value()) for _ in range(4_000))
     assert sorted(sizes) == [3, 4, 5, 6]
     assert chi_square(list(sizes.values()), [1_000.0] * 4) < 5
 
 
-def test_two_keys_of_a_transaction_are_never_the_same() -> None:
-    """Also where almost all draws meet one key."""
+def test_transaction_keys_are_distinct_even_with_a_skewed_distribution() -> None:
     workload = Workload(plan(keys=2, distribution="zipf"), 0)
     assert {workload.two_keys() for _ in range(100)} == {
         (b"bench/00000000", b"bench/00000001"),

@@ -1,4 +1,4 @@
-"""Callers: what they note, and that a stall of the server shows in an open loop as what it is (coordinated omission)."""
+"""Tests of the benchmark's runner: what it records, and that an open loop avoids coordinated omission."""
 
 from __future__ import annotations
 
@@ -21,13 +21,12 @@ RATE = 100.0
 
 
 class StallingServer:
-    """Answers within a millisecond, but for one second not at all."""
+    """A fake server that responds in a millisecond, except during a stall of one second."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
 
     async def read(self, target: Any) -> bool:
-        """One operation."""
         begin, end = STALL_S
         if begin <= self._loop.time() < end:
             await asyncio.sleep(end - self._loop.time())
@@ -35,32 +34,33 @@ class StallingServer:
         return False
 
 
-def measured(turns_of: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
-    """What so many callers note at a server that stalls."""
+def measured(make_schedule: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
+    """Run `callers` concurrent callers against a stalling server, and return their samples and the schedule."""
 
     async def main(loop: SimulatedLoop) -> tuple[Notes, ArrivalSchedule]:
-        notes = Notes(["read"])
-        turns = turns_of(loop)
+        samples = Notes(["read"])
+        schedule = make_schedule(loop)
         runner = Runner([None] * callers, lambda: "read", {"read": StallingServer(loop).read})  # type: ignore[list-item]
-        await runner.run(turns, notes)
-        return notes, turns
+        await runner.run(schedule, samples)
+        return samples, schedule
 
     return run(main, 1)
 
 
 def percentile_s(values: array[int], percent: float) -> float:
-    """Of microseconds, in seconds."""
+    """Return a percentile of microsecond values, in seconds."""
     return sorted(values)[int(len(values) * percent / 100)] / 1e6
 
 
-def test_open_loop_at_a_stalled_server_shows_the_stall() -> None:
-    """Of ten seconds the server stalls for one: a tenth of the operations meet it, and wait for half a second in the mean.
+def test_open_loop_reveals_a_server_stall() -> None:
+    """The server stalls for one second in ten, so a tenth of the operations wait, for half a second on
+    average.
 
-    From their actual start only the four under way seem to have met it, and the 99th percentile knows nothing of it.
+    Measured from their actual start, only the four operations in flight see the stall, and the p99 hides it.
     """
-    notes, turns = measured(lambda loop: OpenLoop(loop, even(0.0, RATE), until=10.0), callers=4)
-    latencies = notes.latencies["read"]
-    services = notes.services["read"]
+    samples, schedule = measured(lambda loop: OpenLoop(loop, even(0.0, RATE), until=10.0), callers=4)
+    latencies = samples.latencies["read"]
+    services = samples.services["read"]
     assert len(latencies) == len(services) == 1_000
     assert percentile_s(latencies, 99) == pytest.approx(0.9, abs=0.03)
     assert percentile_s(latencies, 95) == pytest.approx(0.5, abs=0.03)
@@ -68,34 +68,37 @@ def test_open_loop_at_a_stalled_server_shows_the_stall() -> None:
     assert sum(latency > 10 * SERVICE_S * 1e6 for latency in latencies) == pytest.approx(100, abs=3)
     assert percentile_s(services, 99) == pytest.approx(SERVICE_S, rel=0.01)
     assert sum(service > 10 * SERVICE_S * 1e6 for service in services) == 4
-    assert isinstance(turns, OpenLoop)
-    assert list(turns.left_over()) == []
+    assert isinstance(schedule, OpenLoop)
+    assert list(schedule.left_over()) == []
 
 
-def test_closed_loop_at_a_stalled_server_hides_the_stall() -> None:
-    """Why there is --rate: the callers wait with the server, so only as many operations as there are callers meet the stall."""
-    notes, _ = measured(lambda loop: ClosedLoop(loop, 10.0), callers=4)
-    latencies = notes.latencies["read"]
+def test_closed_loop_hides_a_server_stall() -> None:
+    """Each caller blocks during the stall, so only one operation per caller sees it.
+
+    This is why `--rate` exists.
+    """
+    samples, _ = measured(lambda loop: ClosedLoop(loop, 10.0), callers=4)
+    latencies = samples.latencies["read"]
     assert len(latencies) > 30_000
     assert percentile_s(latencies, 99.9) == pytest.approx(SERVICE_S, rel=0.01)
     assert sum(latency > 10 * SERVICE_S * 1e6 for latency in latencies) == 4
-    assert not notes.services["read"]
+    assert not samples.services["read"]
 
 
-def test_open_loop_beyond_what_the_server_takes_leaves_nothing_out() -> None:
-    """One caller takes 1,000 operations/s of 2,000 that are due: the others are late, or left over; together they are all."""
-    notes, turns = measured(lambda loop: OpenLoop(loop, even(0.0, 2_000.0), until=1.0), callers=1)
-    assert isinstance(turns, OpenLoop)
-    left_over = list(turns.left_over())
-    latencies = notes.latencies["read"]
+def test_overloaded_open_loop_accounts_for_every_operation() -> None:
+    """One caller completes 1,000 of the 2,000 scheduled operations, and the rest are reported as unstarted."""
+    samples, schedule = measured(lambda loop: OpenLoop(loop, even(0.0, 2_000.0), until=1.0), callers=1)
+    assert isinstance(schedule, OpenLoop)
+    left_over = list(schedule.left_over())
+    latencies = samples.latencies["read"]
     assert len(latencies) + len(left_over) == 2_000
     assert len(latencies) == pytest.approx(1_000, abs=2)
     assert max(latencies) / 1e6 == pytest.approx(0.5, abs=0.01)
     assert max(left_over) == pytest.approx(0.5, abs=0.01)
 
 
-def test_runner_notes_errors_by_reason_and_reads_that_found_nothing() -> None:
-    """A failed operation has a latency, too."""
+def test_runner_records_errors_by_reason_and_missing_keys() -> None:
+    """The latency of a failed operation is recorded too."""
 
     async def main(loop: SimulatedLoop) -> Notes:
         kinds = iter(["read", "write", "read", "write"])
@@ -108,21 +111,20 @@ def test_runner_notes_errors_by_reason_and_reads_that_found_nothing() -> None:
             await asyncio.sleep(0.25)
             raise Overloaded("full")
 
-        notes = Notes(["read", "write"])
+        samples = Notes(["read", "write"])
         runner = Runner([None], kinds.__next__, {"read": read, "write": write})  # type: ignore[list-item]
-        await runner.run(ClosedLoop(loop, math.inf, 4), notes)
-        return notes
+        await runner.run(ClosedLoop(loop, math.inf, 4), samples)
+        return samples
 
-    notes = run(main, 1)
-    taken = notes.take()
+    samples = run(main, 1)
+    taken = samples.take()
     assert (taken["read"].absent, taken["read"].errors) == (2, {})
     assert (taken["write"].absent, taken["write"].errors) == (0, {"OVERLOADED": 2})
     assert list(array("Q", taken["write"].latencies_us)) == [250_000, 250_000]
-    assert notes.take() == {}
+    assert samples.take() == {}
 
 
-def test_runner_passes_a_defect_on_and_stops() -> None:
-    """What is not an answer of a cluster is no measurement."""
+def test_runner_stops_and_propagates_an_unexpected_exception() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         async def read(target: Any) -> bool:
@@ -137,8 +139,8 @@ def test_runner_passes_a_defect_on_and_stops() -> None:
     run(main, 1)
 
 
-def test_runner_stopped_waits_a_moment_and_cuts_short_what_hangs() -> None:
-    """Ctrl-C: operations that end within a second count as they are, others with the time so far."""
+def test_stopped_runner_interrupts_operations_after_a_grace_period() -> None:
+    """After Ctrl-C, operations have one second to complete. The rest are recorded with their latency so far."""
 
     async def main(loop: SimulatedLoop) -> Notes:
         seconds = iter([1.5, 100.0])
@@ -147,12 +149,12 @@ def test_runner_stopped_waits_a_moment_and_cuts_short_what_hangs() -> None:
             await asyncio.sleep(next(seconds))
             return False
 
-        notes = Notes(["read"])
+        samples = Notes(["read"])
         runner = Runner([None] * 2, lambda: "read", {"read": read})  # type: ignore[list-item]
         loop.call_later(1.0, runner.stop)
-        await runner.run(ClosedLoop(loop, math.inf), notes)
+        await runner.run(ClosedLoop(loop, math.inf), samples)
         assert loop.time() == pytest.approx(2.0)
-        return notes
+        return samples
 
     taken = run(main, 1).take()["read"]
     assert sorted(array("Q", taken.latencies_us)) == [1_500_000, 2_000_000]

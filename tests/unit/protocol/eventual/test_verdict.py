@@ -1,4 +1,4 @@
-"""Whether an eventual write takes effect: the table of docs/protocols/eventual.md."""
+"""Tests of conflict resolution for eventual writes, following the table in docs/protocols/eventual.md."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from kvnode.protocol.eventual.conflict import (
 
 
 def current(hlc: int = 50, node: str = "", revision: int = 10, strong: int = 10) -> Current:
-    """A key's present version."""
+    """Return a key's current version."""
     return Current(Stamp(hlc, node, 1), revision, strong)
 
 
 CASES = {
-    "nothing known, base at the horizon": (Stamp(1, "a", 1), 5, None, 5, None),
-    "nothing known, base above the horizon": (Stamp(1, "a", 1), 6, None, 5, None),
-    "nothing known, base below the horizon": (Stamp(99, "a", 1), 4, None, 5, Superseded(HORIZON, 0)),
-    "strong write not seen, whatever the clocks say": (
+    "unknown key, base at the GC threshold": (Stamp(1, "a", 1), 5, None, 5, None),
+    "unknown key, base above the GC threshold": (Stamp(1, "a", 1), 6, None, 5, None),
+    "unknown key, base below the GC threshold": (Stamp(99, "a", 1), 4, None, 5, Superseded(HORIZON, 0)),
+    "strong write not seen, newer stamp": (
         Stamp(99, "a", 1),
         9,
         current(),
@@ -49,14 +49,14 @@ CASES = {
         0,
         Superseded(LATER_WRITE, 10),
     ),
-    "same clock, later life": (Stamp(50, "b", 2), 0, current(node="b", strong=0), 0, None),
-    "known key below the horizon": (Stamp(51, "a", 1), 3, current(node="b", strong=0), 5, None),
-    "strong before clocks": (Stamp(49, "a", 1), 9, current(), 0, Superseded(STRONG_WRITE, 10)),
+    "same clock, later incarnation": (Stamp(50, "b", 2), 0, current(node="b", strong=0), 0, None),
+    "known key below the GC threshold": (Stamp(51, "a", 1), 3, current(node="b", strong=0), 5, None),
+    "strong write not seen, older stamp": (Stamp(49, "a", 1), 9, current(), 0, Superseded(STRONG_WRITE, 10)),
 }
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_verdict_of_each_case_is_the_tables(case: str) -> None:
-    """What the replica had seen decides against strong writes; clocks decide among eventual ones."""
-    stamp, base, now, horizon, expected = CASES[case]
-    assert resolve_conflict(stamp, base, now, horizon) == expected
+def test_resolve_conflict_matches_the_documented_table(case: str) -> None:
+    """The base revision decides against strong writes, and timestamps decide among eventual writes."""
+    stamp, base, now, gc_threshold, expected = CASES[case]
+    assert resolve_conflict(stamp, base, now, gc_threshold) == expected

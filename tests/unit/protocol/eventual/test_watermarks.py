@@ -1,4 +1,4 @@
-"""Which eventual writes have a place in the log: numbers of a node's lives, and one number for all its past ones."""
+"""Tests of the per-origin watermarks of sequenced eventual writes, and of retiring old incarnations."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks, decode_w
 from kvnode.types import Origin
 
 
-def marks() -> Watermarks:
-    """Node a has lived three times, node b once."""
-    made = Watermarks()
+def sample_watermarks() -> Watermarks:
+    """Return watermarks for three incarnations of node a and one of node b."""
+    watermarks = Watermarks()
     for origin, sequence in (
         (Origin("a", 1), 5),
         (Origin("a", 4), 6),
         (Origin("a", 9), 7),
         (Origin("b", 2), 8),
     ):
-        made[origin] = sequence
-    return made
+        watermarks[origin] = sequence
+    return watermarks
 
 
-def test_retired_lives_leave_one_number_for_the_node() -> None:
-    """Whatever still comes from them has its place, also from a life that never wrote anything here."""
-    made = marks()
-    made.retire(Origin("a", 8))
-    assert dict(made.items()) == {Origin("a", 8): EVERYTHING, Origin("a", 9): 7, Origin("b", 2): 8}
-    assert [made[Origin("a", life)] for life in (1, 3, 8, 9, 10)] == [
+def test_retired_incarnations_collapse_into_one_watermark() -> None:
+    """Any later write from a retired incarnation is a duplicate, even if that incarnation had no watermark."""
+    watermarks = sample_watermarks()
+    watermarks.retire(Origin("a", 8))
+    assert dict(watermarks.items()) == {Origin("a", 8): EVERYTHING, Origin("a", 9): 7, Origin("b", 2): 8}
+    assert [watermarks[Origin("a", incarnation)] for incarnation in (1, 3, 8, 9, 10)] == [
         EVERYTHING,
         EVERYTHING,
         EVERYTHING,
@@ -35,30 +35,28 @@ def test_retired_lives_leave_one_number_for_the_node() -> None:
     ]
 
 
-def test_earlier_lives_are_missed_only_where_there_are_some() -> None:
-    """So that nothing is proposed twice."""
-    made = marks()
+def test_has_before_is_true_only_for_unretired_earlier_incarnations() -> None:
+    """Otherwise the leader would propose the same retirement twice."""
+    watermarks = sample_watermarks()
     assert (
-        made.has_before(Origin("a", 2)),
-        made.has_before(Origin("a", 1)),
-        made.has_before(Origin("b", 2)),
+        watermarks.has_before(Origin("a", 2)),
+        watermarks.has_before(Origin("a", 1)),
+        watermarks.has_before(Origin("b", 2)),
     ) == (
         True,
         False,
         False,
     )
-    made.retire(Origin("a", 1))
-    assert not made.has_before(Origin("a", 2))
+    watermarks.retire(Origin("a", 1))
+    assert not watermarks.has_before(Origin("a", 2))
 
 
-def test_stored_watermarks_come_back() -> None:
-    """Retired ones too."""
-    made = marks()
-    made.retire(Origin("a", 4))
-    assert list(decode_watermarks(made.encode()).items()) == list(made.items())
+def test_watermarks_round_trip_including_retired_ones() -> None:
+    watermarks = sample_watermarks()
+    watermarks.retire(Origin("a", 4))
+    assert list(decode_watermarks(watermarks.encode()).items()) == list(watermarks.items())
 
 
-def test_stored_origin_twice_is_damage() -> None:
-    """Two numbers for one life: no replica wrote that."""
+def test_decode_rejects_a_duplicate_origin() -> None:
     with pytest.raises(ValueError, match="comes twice"):
-        decode_watermarks(marks().encode() * 2)
+        decode_watermarks(sample_watermarks().encode() * 2)

@@ -1,4 +1,4 @@
-"""A round of probes: who is asked, and what the answers together say."""
+"""Tests of a round of indirect probes: the choice of helpers, and the verdict from their responses."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict
         ({"n9": False}, Verdict.PENDING, Verdict.UNANSWERED),
     ],
 )
-def test_verdict_of_answers(
+def test_verdict_follows_from_the_helpers_responses(
     answers: dict[str, bool], before_timeout: Verdict, after_timeout: Verdict
 ) -> None:
-    """The whole table: one who reached it wins; all who answered must have failed; strangers do not count."""
+    """One successful probe means ALIVE. DEAD needs every response to be a failure. Non-helpers are ignored."""
     confirmation = Confirmation(("n2", "n3"), until=1.0)
     for helper, alive in answers.items():
         confirmation.on_answer(helper, alive)
@@ -31,13 +31,11 @@ def test_verdict_of_answers(
     assert confirmation.verdict(1.0) is after_timeout
 
 
-def test_verdict_without_helpers_is_unanswered_at_once() -> None:
-    """With nobody to ask there is nothing to wait for."""
+def test_verdict_without_helpers_is_unanswered_immediately() -> None:
     assert Confirmation((), until=1.0).verdict(0.0) is Verdict.UNANSWERED
 
 
-def test_answer_of_a_helper_repeated_counts_the_first() -> None:
-    """A duplicate with another content changes nothing."""
+def test_only_a_helpers_first_response_counts() -> None:
     confirmation = Confirmation(("n2",), until=1.0)
     confirmation.on_answer("n2", False)
     confirmation.on_answer("n2", True)
@@ -45,8 +43,8 @@ def test_answer_of_a_helper_repeated_counts_the_first() -> None:
     assert confirmation.said(alive=False) == "n2"
 
 
-def test_choose_helpers_with_few_or_many_candidates_takes_distinct_ones() -> None:
-    """At most as many as asked for, never one twice, and the same for the same seed."""
+def test_choose_helpers_returns_distinct_nodes_up_to_the_limit() -> None:
+    """The same seed gives the same choice."""
     assert choose_helpers([], 2, Random(1)) == ()
     assert choose_helpers(["n2"], 2, Random(1)) == ("n2",)
     names = [f"n{n}" for n in range(10)]

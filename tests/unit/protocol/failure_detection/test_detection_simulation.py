@@ -1,7 +1,7 @@
-"""Small clusters of detectors in virtual time: no false alarms under the jitter of busy processes, real deaths found soon.
+"""Simulates small clusters of failure detectors, which must tolerate jitter and detect real failures quickly.
 
-The world knows latency, loss, processes that stall as a whole, that are killed (connections close, reconnects are
-refused), paused (the kernel holds connections open) and links cut in one direction. Every run is determined by its seed.
+The simulation models latency, one-way link failures, killed processes, whose connections close and whose
+reconnects are refused, and paused processes, whose connections stay open. The seed determines each run.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RECONNECT_S = 0.1
 
 
 class Node:
-    """One process: a detector, and whether and until when it runs."""
+    """A simulated process with its detector. It is paused until `runs_from`."""
 
     def __init__(self, name: str, names: list[str], seed: int) -> None:
         self.name = name
@@ -34,7 +34,7 @@ class Node:
 
 
 class World:
-    """Virtual time, the network, and the driver's duties."""
+    """A simulation of time, the network and the detectors' driver."""
 
     def __init__(self, nodes: int, seed: int, busy: bool = True) -> None:
         self.rng = Random(seed)
@@ -55,7 +55,7 @@ class World:
         heapq.heappush(self.queue, (self.now + delay, next(self.order), action))
 
     def on(self, node: Node, action: Callable[[], None]) -> None:
-        """Runs `action` on the node's event loop: later if that is stopped, never if it is dead."""
+        """Run `action` on the node: immediately, later if the node is paused, or never if it is dead."""
         if not node.alive:
             return
         if self.now < node.runs_from:
@@ -71,12 +71,12 @@ class World:
         self.now = end
 
     def latency(self) -> float:
-        """Loopback, and once in a hundred a delay of up to 300 ms: the other side's event loop is busy."""
+        """Return a loopback latency. If `busy`, 1 % of the samples add an event loop delay of up to 300 ms."""
         late = self.rng.uniform(0.0, 0.3) if self.busy and self.rng.random() < 0.01 else 0.0
         return self.rng.uniform(0.0002, 0.002) + late
 
     def send(self, sender: Node, receiver: Node, action: Callable[[], None]) -> None:
-        """One message. A connection keeps the order: nothing overtakes, and a close comes after what was sent before."""
+        """Send a message. Each link is FIFO, so a close arrives after everything that was sent before it."""
         link = (sender.name, receiver.name)
         if not self.cut.get(link):
             arrival = max(self.now + self.latency(), self.arrival.get(link, 0.0))
@@ -84,7 +84,7 @@ class World:
             self.after(arrival - self.now, lambda: self.on(receiver, action))
 
     def beat(self, node: Node) -> None:
-        """The heartbeat timer, itself late at times."""
+        """Send a round of heartbeats after a random timer delay, and schedule the next round."""
 
         def send_all() -> None:
             node.progress += 1
@@ -114,17 +114,17 @@ class World:
 
         self.on(node, run)
 
-    def probe(self, asker: Node, helper: Node, target: Node) -> None:
+    def probe(self, requester: Node, helper: Node, target: Node) -> None:
         def answer(alive: bool) -> None:
             def take() -> None:
-                asker.detector.on_probe_result(helper.name, target.name, alive, self.now)
-                self.step(asker, again=False)
+                requester.detector.on_probe_result(helper.name, target.name, alive, self.now)
+                self.step(requester, again=False)
 
-            self.send(helper, asker, take)
+            self.send(helper, requester, take)
 
         def ask() -> None:
             if not target.alive:
-                answer(alive=False)  # Refused.
+                answer(alive=False)  # The connection is refused.
                 return
             answered: list[bool] = []
 
@@ -136,10 +136,10 @@ class World:
             self.send(helper, target, lambda: self.send(target, helper, lambda: once(alive=True)))
             self.after(PROBE_TIMEOUT_S, lambda: self.on(helper, lambda: once(alive=False)))
 
-        self.send(asker, helper, ask)
+        self.send(requester, helper, ask)
 
     def kill(self, victim: Node) -> None:
-        """kill -9: kernels close its connections at once, and refuse new ones."""
+        """Simulate kill -9, after which the kernel closes the node's connections and refuses new ones."""
         victim.alive = False
         for peer in self.nodes.values():
             self.send(victim, peer, lambda peer=peer: self.lost(peer, victim, refused=False))
@@ -157,7 +157,7 @@ class World:
         self.after(RECONNECT_S, lambda: self.on(peer, attempt))
 
     def failed(self) -> list[tuple[str, str, float]]:
-        """(observer, node, when) of every FAILED."""
+        """Return (observer, node, time) for every transition to FAILED."""
         return [
             (node.name, transition.node, at)
             for node in self.nodes.values()
@@ -166,29 +166,34 @@ class World:
         ]
 
 
-def detection_times(nodes: int, strike: Callable[[World, Node], None], busy: bool = True) -> list[float]:
-    """Seconds from the strike on n2 to each survivor's FAILED, over several seeds; nobody else may be FAILED."""
+def detection_times(
+    nodes: int, inject_fault: Callable[[World, Node], None], busy: bool = True
+) -> list[float]:
+    """Inject a fault into n2, and return the seconds until each other node declares it FAILED.
+
+    The times cover several seeds and are sorted. No node other than n2 may be declared FAILED.
+    """
     times = []
     for seed in range(12):
         world = World(nodes, seed, busy)
         world.run(5.0 + seed / 100)
-        struck_at = world.now
-        strike(world, world.nodes["n2"])
+        injected_at = world.now
+        inject_fault(world, world.nodes["n2"])
         world.run(4.0)
         failed = world.failed()
         assert [node for _, node, _ in failed] == ["n2"] * (nodes - 1)
-        times += [at - struck_at for _, _, at in failed]
+        times += [at - injected_at for _, _, at in failed]
     return sorted(times)
 
 
 def pause(world: World, victim: Node) -> None:
-    """SIGSTOP: nothing runs, connections stay open."""
+    """Simulate SIGSTOP, which stops the process but leaves its connections open."""
     victim.runs_from = world.now + 3600.0
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5])
-def test_busy_processes_for_minutes_are_never_failed(nodes: int) -> None:
-    """Delays of up to 300 ms on 1 % of all messages and timers: no FAILED at all, and nobody stays suspected."""
+def test_busy_nodes_are_never_declared_failed(nodes: int) -> None:
+    """1 % of all messages and timers are delayed by up to 300 ms, and no node is still suspected at the end."""
     for seed in range(2):
         world = World(nodes, seed)
         world.run(60.0)
@@ -198,22 +203,22 @@ def test_busy_processes_for_minutes_are_never_failed(nodes: int) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "within_s"), [(2, 0.6), (3, 0.5), (5, 0.5)])
-def test_killed_process_is_failed_within_half_a_second(nodes: int, within_s: float) -> None:
-    """kill -9 closes connections: suspected at once, confirmed by helpers or by refused reconnects."""
+def test_killed_node_is_detected_in_about_half_a_second(nodes: int, within_s: float) -> None:
+    """Closed connections cause immediate suspicion, which helpers or refused reconnects confirm."""
     times = detection_times(nodes, World.kill)
     assert times[-1] < within_s
 
 
 @pytest.mark.parametrize(("nodes", "earliest_s", "latest_s"), [(2, 0.5, 1.2), (3, 0.5, 1.2), (5, 0.5, 1.2)])
-def test_paused_process_is_failed_within_the_bounds(nodes: int, earliest_s: float, latest_s: float) -> None:
-    """SIGSTOP leaves only silence: phi finds it, not too soon and not too late."""
+def test_paused_node_is_detected_within_the_bounds(nodes: int, earliest_s: float, latest_s: float) -> None:
+    """The connections stay open, so only phi can detect the failure."""
     times = detection_times(nodes, pause)
     assert earliest_s < times[0]
     assert times[-1] < latest_s
 
 
-def test_paused_process_on_waking_fails_nobody() -> None:
-    """Ten seconds stopped: the others called it FAILED and take it back; it calls nobody FAILED."""
+def test_resumed_node_declares_no_peer_failed() -> None:
+    """The peers declare the node FAILED during its ten-second pause, and ACTIVE again afterwards."""
     for seed in range(5):
         world = World(3, seed)
         world.run(5.0)
@@ -223,8 +228,8 @@ def test_paused_process_on_waking_fails_nobody() -> None:
         assert [world.nodes[name].detector.state("n2") for name in ("n1", "n3")] == [NODE_STATE_ACTIVE] * 2
 
 
-def test_link_cut_in_both_directions_between_two_of_three_fails_nobody() -> None:
-    """The third vouches for each to the other as long as the cut lasts."""
+def test_broken_link_between_two_of_three_nodes_fails_neither() -> None:
+    """The third node's indirect probes reach both of them while the link is down."""
     world = World(3, 1)
     world.run(5.0)
     world.cut = {("n1", "n2"): True, ("n2", "n1"): True}
@@ -237,8 +242,8 @@ def test_link_cut_in_both_directions_between_two_of_three_fails_nobody() -> None
     assert world.nodes["n1"].detector.routable("n2")
 
 
-def test_node_cut_off_from_all_doubts_itself() -> None:
-    """Alone it marks all others FAILED with a doubt in the reason; the others fail it, confirmed."""
+def test_isolated_node_reports_that_it_may_be_partitioned() -> None:
+    """The isolated node declares its peers FAILED without confirmation, while they confirm its failure."""
     world = World(3, 1, busy=False)
     world.run(5.0)
     for peer in ("n2", "n3"):

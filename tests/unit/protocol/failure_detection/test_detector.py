@@ -1,4 +1,4 @@
-"""The failure detector's rules, one by one, on a hand-driven clock."""
+"""Tests of the failure detector's individual rules, on a manual clock."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvnode.protocol.failure_detection import (
 
 
 class Observer:
-    """A detector with a clock that steps it as its deadlines ask, and keeps what it said."""
+    """Drives a detector on a manual clock and records its actions."""
 
     def __init__(self, *peers: str, **settings: float) -> None:
         self.detector = FailureDetector("n1", peers, FailureDetectionSettings(**settings), Random(7))  # type: ignore[arg-type]
@@ -54,7 +54,7 @@ class Observer:
             self.detector.on_heard(peer, self.now, incarnation, state, progress)
 
     def run(self, seconds: float, *beating: str) -> None:
-        """Lets time pass with steps at every deadline and heartbeats of `beating` every 100 ms."""
+        """Advance time, stepping at every deadline and delivering heartbeats from `beating` every 100 ms."""
         end = self.now + seconds
         next_beat = self.now
         while self.now < end - 1e-9:
@@ -66,7 +66,7 @@ class Observer:
         self.step()
 
     def answer(self, alive: bool, target: str) -> None:
-        """Every helper asked about `target` answers."""
+        """Deliver a probe result from every helper that was asked about `target`."""
         for helper, probed in self.probes:
             if probed == target:
                 self.detector.on_probe_result(helper, target, alive, self.now)
@@ -76,8 +76,8 @@ class Observer:
         return [transition.to_state for transition in self.transitions if transition.node == peer]
 
 
-def test_peer_when_heard_takes_the_state_it_says() -> None:
-    """Its own word decides between ACTIVE, INACTIVE and RECOVERING, and every change is a transition."""
+def test_peer_takes_the_state_that_it_reports() -> None:
+    """Every change between ACTIVE, INACTIVE and RECOVERING produces a transition."""
     n1 = Observer("n2")
     assert n1.detector.state("n2") == NODE_STATE_INACTIVE
     for state in (NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, NODE_STATE_ACTIVE, NODE_STATE_INACTIVE):
@@ -87,12 +87,12 @@ def test_peer_when_heard_takes_the_state_it_says() -> None:
         assert n1.detector.state("n2") == state
     assert n1.to_states("n2") == [NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, NODE_STATE_INACTIVE]
     assert [round(n1.now - (transition.at or 0), 1) for transition in n1.transitions] == [0.3, 0.2, 0.0], (
-        "when it was heard"
+        "a transition should carry the time of its heartbeat"
     )
 
 
-def test_silence_below_the_floor_is_not_suspected_and_soon_after_it_is() -> None:
-    """With heartbeats every 100 ms, 400 ms of silence are borne, and suspicion comes within 600 ms."""
+def test_peer_is_suspected_soon_after_the_minimum_timeout() -> None:
+    """With heartbeats every 100 ms, 400 ms of silence is tolerated and 600 ms causes suspicion."""
     n1 = Observer("n2", "n3")
     n1.run(10.0, "n2", "n3")
     n1.run(0.300, "n3")
@@ -103,8 +103,7 @@ def test_silence_below_the_floor_is_not_suspected_and_soon_after_it_is() -> None
     assert [change.node for change in n1.suspicions] == ["n2"]
 
 
-def test_silence_that_is_shorter_than_a_higher_floor_is_borne() -> None:
-    """The floor holds although phi is far above the threshold."""
+def test_silence_below_the_minimum_timeout_is_tolerated_despite_high_phi() -> None:
     n1 = Observer("n2", "n3", timeout_ms_min=2000)
     n1.run(10.0, "n2", "n3")
     n1.run(1.8, "n3")
@@ -112,8 +111,7 @@ def test_silence_that_is_shorter_than_a_higher_floor_is_borne() -> None:
     assert not n1.detector.suspected("n2")
 
 
-def test_suspect_that_all_helpers_call_dead_is_failed() -> None:
-    """Two helpers are asked, never the suspect; FAILED comes with their word and not before."""
+def test_suspect_is_failed_once_all_helpers_confirm() -> None:
     n1 = Observer("n2", "n3", "n4")
     n1.run(10.0, "n2", "n3", "n4")
     n1.run(0.6, "n3", "n4")
@@ -124,13 +122,13 @@ def test_suspect_that_all_helpers_call_dead_is_failed() -> None:
     failed = n1.transitions[-1]
     assert "confirmed by" in failed.why
     assert (failed.incarnation, failed.silent_ms) == (1, 700), (
-        "last heard 100 ms before the silence was let begin"
+        "the last heartbeat was 100 ms before the 600 ms run"
     )
     assert failed.at == n1.now
 
 
-def test_suspect_with_one_helper_silent_is_failed_by_the_other_after_the_wait() -> None:
-    """A helper that never answers delays by 1.5 * probe_timeout_ms at most."""
+def test_suspect_is_failed_after_the_probe_timeout_if_one_helper_is_silent() -> None:
+    """A helper that never responds delays the verdict by at most 1.5 * probe_timeout_ms."""
     n1 = Observer("n2", "n3", "n4")
     n1.run(10.0, "n2", "n3", "n4")
     n1.run(0.6, "n3", "n4")
@@ -142,8 +140,8 @@ def test_suspect_with_one_helper_silent_is_failed_by_the_other_after_the_wait() 
     assert n1.transitions[-1].why.endswith("confirmed by n3")
 
 
-def test_suspect_that_a_helper_reached_is_vouched_for_and_asked_about_again() -> None:
-    """A bad link from here is no death: not FAILED, even past the ceiling, not routed to, and probed anew."""
+def test_suspect_reached_by_a_helper_is_not_failed_and_is_probed_again() -> None:
+    """A peer behind a broken link is not routable, but it is not FAILED even after the maximum timeout."""
     n1 = Observer("n2", "n3", "n4")
     n1.run(10.0, "n2", "n3", "n4")
     n1.run(0.6, "n3", "n4")
@@ -166,8 +164,7 @@ def test_suspect_that_a_helper_reached_is_vouched_for_and_asked_about_again() ->
     assert n1.detector.state("n2") == NODE_STATE_ACTIVE
 
 
-def test_connection_lost_suspects_at_once_and_helpers_confirm() -> None:
-    """A closed connection needs no silence for suspicion, and helpers' word for FAILED."""
+def test_lost_connection_causes_immediate_suspicion_that_helpers_confirm() -> None:
     n1 = Observer("n2", "n3")
     n1.run(5.0, "n2", "n3")
     n1.detector.on_connection_lost("n2", n1.now)
@@ -178,8 +175,11 @@ def test_connection_lost_suspects_at_once_and_helpers_confirm() -> None:
     assert "closed the connection" in n1.transitions[-1].why
 
 
-def test_connection_lost_in_a_cluster_of_two_needs_refused_reconnects() -> None:
-    """Without helpers one refusal may be a restarting listener; two confirm, long before silence would."""
+def test_lost_connection_without_helpers_needs_two_refused_reconnects() -> None:
+    """One refusal may come from a listener that is restarting.
+
+    Two confirm the failure before a timeout would.
+    """
     n1 = Observer("n2")
     n1.run(5.0, "n2")
     n1.detector.on_connection_lost("n2", n1.now)
@@ -194,8 +194,7 @@ def test_connection_lost_in_a_cluster_of_two_needs_refused_reconnects() -> None:
     assert "may itself be cut off" in n1.transitions[-1].why
 
 
-def test_connection_lost_and_heard_again_is_trusted() -> None:
-    """A reconnect ends the suspicion and forgets the refusals."""
+def test_heartbeat_after_a_lost_connection_clears_suspicion_and_refusals() -> None:
     n1 = Observer("n2")
     n1.run(5.0, "n2")
     n1.detector.on_connection_lost("n2", n1.now)
@@ -210,8 +209,8 @@ def test_connection_lost_and_heard_again_is_trusted() -> None:
     assert not n1.detector.suspected("n2")
 
 
-def test_silence_in_a_cluster_of_two_fails_at_the_higher_threshold() -> None:
-    """With nobody to ask, phi_failed decides alone, and the reason says that we may be cut off."""
+def test_silent_peer_without_helpers_is_failed_at_the_higher_threshold() -> None:
+    """`phi_failed` decides alone, and the reason says that this node may be partitioned."""
     n1 = Observer("n2")
     n1.run(10.0, "n2")
     n1.run(0.5)
@@ -222,13 +221,13 @@ def test_silence_in_a_cluster_of_two_fails_at_the_higher_threshold() -> None:
     assert n1.transitions[-1].why.endswith("no other node could be asked: this node may itself be cut off")
 
 
-def test_silence_of_an_erratic_peer_fails_at_the_ceiling() -> None:
-    """Where the past was so irregular that phi stays low, the ceiling of 3 s decides."""
+def test_erratic_peer_is_failed_at_the_maximum_timeout() -> None:
+    """Irregular heartbeats keep phi low, so the maximum timeout of 3 s decides."""
     n1 = Observer("n2", "n3")
-    for turn in range(120):
+    for step in range(120):
         n1.run(0.05, "n3")
         n1.hear("n2")
-        n1.run(min(1.9, 0.2 * 1.03**turn), "n3")
+        n1.run(min(1.9, 0.2 * 1.03**step), "n3")
         n1.hear("n2")
     assert all(state != NODE_STATE_FAILED for state in n1.to_states("n2"))
     n1.run(2.5, "n3")
@@ -238,8 +237,8 @@ def test_silence_of_an_erratic_peer_fails_at_the_ceiling() -> None:
     assert n1.detector.state("n2") == NODE_STATE_FAILED
 
 
-def test_all_silent_at_once_do_not_probe_each_other_and_fail_with_a_doubt() -> None:
-    """Cut off from everybody, this node asks nobody and says that it may be the one."""
+def test_isolated_node_fails_all_peers_without_probes() -> None:
+    """Suspected peers are not used as helpers, and the reason says that this node may be partitioned."""
     n1 = Observer("n2", "n3", "n4")
     n1.run(10.0, "n2", "n3", "n4")
     n1.run(1.0)
@@ -248,8 +247,8 @@ def test_all_silent_at_once_do_not_probe_each_other_and_fail_with_a_doubt() -> N
     assert all("may itself be cut off" in transition.why for transition in n1.transitions[-3:])
 
 
-def test_failed_peer_heard_again_is_what_it_says() -> None:
-    """One heartbeat of the same life revives it; the outage does not spoil the window."""
+def test_failed_peer_recovers_on_its_next_heartbeat() -> None:
+    """The outage is not added to the arrival window, so the next failure is detected just as quickly."""
     n1 = Observer("n2")
     n1.run(10.0, "n2")
     n1.run(2.0)
@@ -263,8 +262,7 @@ def test_failed_peer_heard_again_is_what_it_says() -> None:
     assert n1.detector.state("n2") == NODE_STATE_FAILED
 
 
-def test_heartbeat_of_a_stale_incarnation_is_ignored() -> None:
-    """A message of an earlier life neither revives nor keeps alive."""
+def test_heartbeat_from_a_stale_incarnation_is_ignored() -> None:
     n1 = Observer("n2")
     n1.hear("n2", incarnation=2)
     n1.run(2.0)
@@ -278,8 +276,8 @@ def test_heartbeat_of_a_stale_incarnation_is_ignored() -> None:
     assert n1.detector.state("n2") == NODE_STATE_RECOVERING
 
 
-def test_peer_with_a_hanging_disk_is_suspected_without_a_change_of_state() -> None:
-    """It answers, so it is not dead; it is avoided, and the reason names the disk."""
+def test_peer_with_a_stalled_disk_is_suspected_but_stays_active() -> None:
+    """The peer still sends heartbeats, so it is only avoided, and the reason names the disk."""
     n1 = Observer("n2", "n3")
     n1.run(5.0, "n2", "n3")
     n1.hear("n2", wait_ms=1_500)
@@ -295,8 +293,8 @@ def test_peer_with_a_hanging_disk_is_suspected_without_a_change_of_state() -> No
     assert not n1.suspicions[-1].suspected
 
 
-def test_own_stall_of_ten_seconds_blames_nobody() -> None:
-    """After SIGSTOP and SIGCONT the silence was ours: nobody is suspected, and the dead are still found."""
+def test_local_stall_causes_no_suspicion() -> None:
+    """Time in which this node was paused is not a peer's silence, but real failures are still detected later."""
     n1 = Observer("n2", "n3")
     n1.run(10.0, "n2", "n3")
     n1.now += 10.0
@@ -308,8 +306,8 @@ def test_own_stall_of_ten_seconds_blames_nobody() -> None:
     assert n1.detector.state("n3") == NODE_STATE_FAILED
 
 
-def test_own_stall_seen_first_by_a_message_is_forgiven_too() -> None:
-    """On waking the sockets may be read before the timers run: the stall is neither blamed nor learnt as an interval."""
+def test_local_stall_is_detected_when_a_message_arrives_before_the_timer() -> None:
+    """After a stall, sockets may be read before timers run. The stall must not be recorded as an interval."""
     n1 = Observer("n2", "n3")
     n1.run(10.0, "n2", "n3")
     n1.now += 2.0
@@ -317,11 +315,11 @@ def test_own_stall_seen_first_by_a_message_is_forgiven_too() -> None:
     n1.step()
     assert n1.suspicions == []
     n1.run(0.6, "n3")
-    assert n1.detector.suspected("n2"), "the stall was not learnt: suspicion comes as early as ever"
+    assert n1.detector.suspected("n2"), "the stall should not delay later suspicion"
 
 
-def test_own_stall_after_a_silence_leaves_time_to_read_what_waits() -> None:
-    """A peer that was nearly suspected when we stood still is not suspected before its waiting heartbeats are read."""
+def test_local_stall_leaves_time_to_read_queued_heartbeats() -> None:
+    """The peer was almost suspected when the stall began, and its heartbeats may be waiting in the socket."""
     n1 = Observer("n2", "n3")
     n1.run(10.0, "n2", "n3")
     n1.run(0.4, "n3")
@@ -332,8 +330,8 @@ def test_own_stall_after_a_silence_leaves_time_to_read_what_waits() -> None:
     assert n1.detector.suspected("n2")
 
 
-def test_own_stall_while_helpers_are_asked_prolongs_the_wait() -> None:
-    """Answers that came while we stood still are read before the round is judged by those that came before."""
+def test_local_stall_extends_the_probe_timeout() -> None:
+    """Probe results that arrived during the stall must be read before the verdict."""
     n1 = Observer("n2", "n3", "n4")
     n1.run(10.0, "n2", "n3", "n4")
     n1.run(0.6, "n3", "n4")
@@ -345,8 +343,8 @@ def test_own_stall_while_helpers_are_asked_prolongs_the_wait() -> None:
     assert n1.detector.phase("n2") is Phase.VOUCHED
 
 
-def test_peer_never_heard_is_inactive_until_the_ceiling_then_failed() -> None:
-    """A cluster that starts gives everybody 3 s; refused connections before the first heartbeat mean nothing."""
+def test_peer_never_heard_is_inactive_until_the_maximum_timeout() -> None:
+    """Peers get 3 s to start, and refused connections before the first heartbeat are ignored."""
     n1 = Observer("n2", "n3")
     n1.detector.on_connection_lost("n2", n1.now, refused=True)
     n1.run(2.4, "n3")
@@ -357,8 +355,8 @@ def test_peer_never_heard_is_inactive_until_the_ceiling_then_failed() -> None:
     assert "never heard" in n1.transitions[-1].why
 
 
-def test_peer_that_said_goodbye_stays_inactive() -> None:
-    """A planned stop is not a failure: INACTIVE by its own word, then closed and silent, it is never FAILED."""
+def test_peer_that_announced_its_shutdown_stays_inactive() -> None:
+    """A planned stop is not a failure, even though the connection closes and the heartbeats end."""
     n1 = Observer("n2", "n3")
     n1.run(5.0, "n2", "n3")
     n1.hear("n2", state=NODE_STATE_INACTIVE)
@@ -371,8 +369,8 @@ def test_peer_that_said_goodbye_stays_inactive() -> None:
     assert n1.to_states("n2")[2:] == [NODE_STATE_RECOVERING, NODE_STATE_FAILED]
 
 
-def test_new_life_begins_without_the_habits_and_goodbyes_of_the_old() -> None:
-    """Neither the old intervals, the time between, nor a goodbye excuse the next life's silence; its counts are new."""
+def test_new_incarnation_resets_the_peers_history() -> None:
+    """The old intervals, progress counters and shutdown announcement do not apply to the new incarnation."""
     n1 = Observer("n2", "n3")
     n1.run(5.0, "n2", "n3")
     for _ in range(20):
@@ -389,8 +387,7 @@ def test_new_life_begins_without_the_habits_and_goodbyes_of_the_old() -> None:
     assert n1.detector.state("n2") == NODE_STATE_FAILED
 
 
-def test_probe_result_unasked_or_about_a_trusted_peer_changes_nothing() -> None:
-    """Late and invented answers have no effect."""
+def test_unsolicited_probe_result_is_ignored() -> None:
     n1 = Observer("n2", "n3")
     n1.run(5.0, "n2", "n3")
     n1.detector.on_probe_result("n3", "n2", False, n1.now)
@@ -401,8 +398,7 @@ def test_probe_result_unasked_or_about_a_trusted_peer_changes_nothing() -> None:
     assert not n1.detector.suspected("n2")
 
 
-def test_own_state_when_set_is_reported_once() -> None:
-    """Own changes enter the same record as everybody's."""
+def test_own_state_change_is_reported_once() -> None:
     n1 = Observer("n2")
     for state in (NODE_STATE_RECOVERING, NODE_STATE_RECOVERING, NODE_STATE_ACTIVE):
         n1.detector.set_own_state(state, 7.0)
@@ -413,7 +409,7 @@ def test_own_state_when_set_is_reported_once() -> None:
 
 
 def test_snapshot_shows_every_peer() -> None:
-    """What Members reports: state, phi, last heard and why, by name."""
+    """The snapshot is sorted by name and provides the data for the Members RPC."""
     n1 = Observer("n3", "n2")
     n1.run(5.0, "n3")
     n2, n3 = n1.detector.snapshot(n1.now)
@@ -423,6 +419,5 @@ def test_snapshot_shows_every_peer() -> None:
 
 
 def test_detector_without_peers_has_no_deadline() -> None:
-    """A single node has nobody to wait for."""
     detector = FailureDetector("n1", ["n1"], FailureDetectionSettings(), Random(1))
     assert detector.step(0.0).deadline is None

@@ -1,4 +1,4 @@
-"""The formula of phi, its inverse, and the window of intervals."""
+"""Tests of the phi formula, its inverse, and the window of heartbeat intervals."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvnode.protocol.failure_detection.phi import PHI_MAX, ArrivalWindow, deviat
 @pytest.mark.parametrize(
     ("elapsed", "expected"),
     [
-        # Upper tails of the standard normal distribution (tables): Q(0) = 0.5, Q(1) = 0.158655, Q(2) = 0.0227501, ...
+        # The expected values are tabulated upper tails of the standard normal distribution.
         (0.1, -math.log10(0.5)),
         (0.2, -math.log10(0.158655254)),
         (0.3, -math.log10(0.022750132)),
@@ -26,8 +26,8 @@ from kvnode.protocol.failure_detection.phi import PHI_MAX, ArrivalWindow, deviat
         (1.1, -math.log10(7.619853e-24)),
     ],
 )
-def test_phi_at_whole_deviations_is_that_of_the_tables(elapsed: float, expected: float) -> None:
-    """Mean and standard deviation 100 ms: phi is the decimal logarithm of the normal tail."""
+def test_phi_matches_the_normal_distribution_tables(elapsed: float, expected: float) -> None:
+    """The mean and the standard deviation are both 100 ms, and phi is -log10 of the upper tail."""
     assert phi(elapsed, 0.1, 0.1) == pytest.approx(expected, rel=1e-6)
 
 
@@ -35,31 +35,27 @@ def test_phi_at_whole_deviations_is_that_of_the_tables(elapsed: float, expected:
     ("elapsed", "expected"),
     [(0.0, 0.0), (-1e308, 0.0), (1e9, PHI_MAX), (1e308, PHI_MAX), (math.inf, PHI_MAX)],
 )
-def test_phi_at_extreme_silences_is_finite(elapsed: float, expected: float) -> None:
-    """Neither underflow of the tail nor overflow of its square shows."""
+def test_phi_is_finite_for_extreme_silences(elapsed: float, expected: float) -> None:
+    """The tail probability may underflow and the squared deviation may overflow."""
     assert phi(elapsed, 0.1, 0.01) == pytest.approx(expected, abs=1e-12)
 
 
-def test_phi_across_the_asymptotic_seam_is_smooth() -> None:
-    """Where erfc gives way to the series, phi goes on growing by what its derivative says."""
+def test_phi_is_smooth_where_it_switches_from_erfc_to_the_asymptotic_series() -> None:
     values = [phi(29.99 + n / 1000, 0.0, 1.0) for n in range(21)]
     growth = [later - earlier for earlier, later in pairwise(values)]
     assert min(growth) > 0.0
     assert max(growth) == pytest.approx(min(growth), rel=1e-2)
 
 
-def test_phi_without_deviation_breaks_an_invariant() -> None:
-    """A caller must bring a least standard deviation."""
+def test_phi_with_zero_deviation_violates_an_invariant() -> None:
+    """The caller must enforce a minimum standard deviation."""
     with pytest.raises(InvariantViolated):
         phi(1.0, 0.1, 0.0)
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 1e3), st.floats(1e-3, 1e3))
-def test_phi_of_a_longer_silence_is_never_smaller(
-    first: float, second: float, mean_s: float, std_s: float
-) -> None:
-    """Phi is monotone and within its range, for any window."""
+def test_phi_is_monotonic_and_bounded(first: float, second: float, mean_s: float, std_s: float) -> None:
     shorter, longer = sorted((first, second))
     assert 0.0 <= phi(shorter, mean_s, std_s) <= phi(longer, mean_s, std_s) <= PHI_MAX
 
@@ -67,14 +63,14 @@ def test_phi_of_a_longer_silence_is_never_smaller(
 @pytest.mark.parametrize(
     ("threshold", "deviations"), [(1.0, 1.28155), (5.0, 4.26489), (8.0, 5.61200), (12.0, 7.03448)]
 )
-def test_deviations_at_a_threshold_invert_phi(threshold: float, deviations: float) -> None:
-    """The quantiles of the normal distribution (tables), and phi of them is the threshold again."""
+def test_deviations_at_is_the_inverse_of_phi(threshold: float, deviations: float) -> None:
+    """The expected values are tabulated quantiles of the normal distribution."""
     assert deviations_at(threshold) == pytest.approx(deviations, abs=1e-4)
     assert phi(deviations_at(threshold), 0.0, 1.0) == pytest.approx(threshold, rel=1e-9)
 
 
-def test_window_of_regular_arrivals_keeps_the_least_mean_and_deviation() -> None:
-    """Perfect regularity, and bursts, do not make the detector nervous."""
+def test_window_enforces_a_minimum_mean_and_deviation() -> None:
+    """Perfectly regular heartbeats and bursts must not make the detector oversensitive."""
     window = ArrivalWindow(expected=0.1, samples_max=100)
     for interval in [0.1] * 50 + [0.0] * 200:
         window.add(interval)
@@ -84,8 +80,9 @@ def test_window_of_regular_arrivals_keeps_the_least_mean_and_deviation() -> None
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 5_000_000), min_size=1, max_size=40))
 @example([5_000_000] * 5 + [100_000, 300_000] * 10)
-def test_window_of_any_intervals_has_exact_mean_and_deviation_of_the_latest(intervals_us: list[int]) -> None:
-    """The running sums equal a fresh computation over the latest samples."""
+def test_window_statistics_match_a_direct_computation_over_the_latest_samples(
+    intervals_us: list[int],
+) -> None:
     window = ArrivalWindow(expected=1e-6, samples_max=10)
     for interval in intervals_us:
         window.add(interval / 1e6)

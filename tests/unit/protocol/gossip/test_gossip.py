@@ -1,4 +1,4 @@
-"""Gossip between a few nodes, message by message."""
+"""Message-by-message tests of gossip between a few nodes."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ def node(name: str, names: tuple[str, ...] = NAMES, incarnation: int = 1, fanout
 
 
 def deliver(sender: str, request: ExchangeRequest, receiver: Gossip, now: float = 0.0) -> ExchangeResponse:
-    """The request with its envelope, over a wire."""
+    """Serialize the request, add the sender to its header, and return the receiver's response."""
     wired = ExchangeRequest.FromString(request.SerializeToString())
     wired.message.from_node = sender
     return receiver.on_exchange(wired, now)
 
 
 def exchange(sender: Gossip, sender_name: str, receiver: Gossip, receiver_name: str, now: float) -> None:
-    """One full exchange, with what was asked for in between."""
+    """Run one full exchange, including the follow-up with the records that the receiver requested."""
     for peer, request in sender.step(now).exchange:
         if peer == receiver_name:
             sender.on_exchange_response(peer, deliver(sender_name, request, receiver), now)
     for peer, request in sender.step(now).exchange:
-        assert peer == receiver_name, "between rounds only what was asked for is sent"
+        assert peer == receiver_name, "only requested records should be sent between rounds"
         sender.on_exchange_response(peer, deliver(sender_name, request, receiver), now)
 
 
@@ -43,15 +43,14 @@ def known(gossip: Gossip, name: str) -> MemberRecord:
 
 
 def idle(gossip: Gossip, now: float) -> float:
-    """Lets all news be pushed into the void; returns the time after."""
+    """Run rounds without delivering them until no update is left to push, and return the new time."""
     for _ in range(20):
         now += 10.0
         gossip.step(now)
     return now
 
 
-def test_first_exchange_tells_both_about_each_other() -> None:
-    """Push and pull: after one exchange both know both, and the sender knows that it is known."""
+def test_first_exchange_gives_each_node_the_others_record() -> None:
     n1 = node("n1")
     n2 = node("n2")
     exchange(n1, "n1", n2, "n2", now=0.0)
@@ -61,22 +60,21 @@ def test_first_exchange_tells_both_about_each_other() -> None:
     assert not n1.converged
 
 
-def test_round_goes_to_every_peer_before_any_is_chosen_again() -> None:
-    """Random order, nobody left out: over n-1 choices each peer comes exactly once."""
+def test_every_peer_is_chosen_once_before_any_is_chosen_again() -> None:
     names = tuple(f"n{n}" for n in range(1, 8))
     n1 = node("n1", names)
     now = 0.0
     for _ in range(3):
         cycle = []
-        for turn in range(3):
-            n1.update_self(leads=turn)
+        for step in range(3):
+            n1.update_self(leads=step)
             cycle += [peer for peer, _ in n1.step(now).exchange]
             now += 1.1
         assert sorted(cycle) == sorted(names[1:])
 
 
-def test_idle_rounds_carry_only_digests_and_come_rarely() -> None:
-    """Without news: one peer, no records, five intervals apart; news brings the usual pace back."""
+def test_idle_rounds_are_infrequent_and_carry_only_digests() -> None:
+    """An idle node contacts one peer every five intervals, and an update restores the normal rate."""
     n1, n2, n3 = (node(name) for name in NAMES)
     exchange(n1, "n1", n2, "n2", now=0.0)
     exchange(n1, "n1", n3, "n3", now=2.0)
@@ -92,8 +90,7 @@ def test_idle_rounds_carry_only_digests_and_come_rarely() -> None:
     assert [len(request.records) for _, request in pulled.exchange] == [1, 1]
 
 
-def test_digests_alone_repair_what_pushes_missed() -> None:
-    """When all pushes were lost, an idle round's digests still bring the news over, in both directions."""
+def test_digests_repair_lost_pushes_in_both_directions() -> None:
     n1 = node("n1", ("n1", "n2"))
     n2 = node("n2", ("n1", "n2"))
     n2.update_self(leads=4)
@@ -104,8 +101,8 @@ def test_digests_alone_repair_what_pushes_missed() -> None:
     assert n1.converged
 
 
-def test_update_self_with_a_change_grows_the_version_and_without_one_does_not() -> None:
-    """State and leads are news always, load only when it changed much."""
+def test_update_self_increases_the_version_only_for_significant_changes() -> None:
+    """Every change of state or leader count is significant, but only a large change of load is."""
     n1 = node("n1")
     versions = []
     for change in (
@@ -123,8 +120,8 @@ def test_update_self_with_a_change_grows_the_version_and_without_one_does_not() 
     assert known(n1, "n1").in_flight == 40
 
 
-def test_suspicion_reaches_the_suspect_which_refutes_it_everywhere() -> None:
-    """Its next word is above the suspicion, and wins wherever both are known."""
+def test_suspected_node_refutes_the_suspicion_everywhere() -> None:
+    """The suspect's next version is higher than the suspicion's, so it wins every merge."""
     n1, n2, n3 = (node(name) for name in NAMES)
     exchange(n2, "n2", n1, "n1", now=0.0)
     exchange(n2, "n2", n3, "n3", now=2.0)
@@ -141,29 +138,28 @@ def test_suspicion_reaches_the_suspect_which_refutes_it_everywhere() -> None:
 
 
 def test_suspicion_seen_only_in_a_digest_is_refuted() -> None:
-    """A digest about us that is above our own word is enough; the answer carries the refutation."""
+    """A digest above the node's own version is enough, and the response carries the refutation."""
     n2 = node("n2")
     response = deliver("n1", ExchangeRequest(digests=[MemberDigest(name="n2", incarnation=1, version=3)]), n2)
     assert [(record.name, record.version) for record in response.records] == [("n2", 4)]
 
 
-def test_suspicion_seen_in_an_answer_is_refuted() -> None:
-    """Answers carry no digests; the record itself provokes the next word."""
+def test_suspicion_seen_in_a_response_is_refuted() -> None:
+    """Responses carry no digests, so the record itself must trigger the refutation."""
     n2 = node("n2")
-    doubt = MemberRecord(name="n2", incarnation=1, version=3, suspected_by="n3")
-    n2.on_exchange_response("n1", ExchangeResponse(records=[doubt]), 0.0)
+    suspicion = MemberRecord(name="n2", incarnation=1, version=3, suspected_by="n3")
+    n2.on_exchange_response("n1", ExchangeResponse(records=[suspicion]), 0.0)
     assert (known(n2, "n2").version, known(n2, "n2").suspected_by) == (4, "")
 
 
-def test_suspicion_of_oneself_or_of_strangers_is_not_spread() -> None:
-    """Nobody suspects itself by gossip, and nobody whom it does not know."""
+def test_suspicion_of_self_or_of_an_unknown_member_is_not_spread() -> None:
     n1 = node("n1")
     assert not n1.report_suspicion("n1", "n2")
     assert not n1.report_suspicion("n2", "n1")
 
 
-def test_record_of_another_life_under_our_name_is_not_taken() -> None:
-    """A greater incarnation under our own name neither replaces our record nor starts an endless argument."""
+def test_own_record_from_another_incarnation_is_ignored() -> None:
+    """Even a higher incarnation must not replace the node's record or cause endless refutations."""
     n1 = node("n1", incarnation=2)
     before = known(n1, "n1")
     claim = MemberRecord(name="n1", incarnation=9, version=2, state=NODE_STATE_INACTIVE)
@@ -172,8 +168,7 @@ def test_record_of_another_life_under_our_name_is_not_taken() -> None:
     assert known(n1, "n1") == before
 
 
-def test_record_that_is_older_or_repeated_changes_nothing() -> None:
-    """Late and duplicate messages leave everything as it is, and are not news to pass on."""
+def test_stale_or_duplicate_record_is_neither_applied_nor_forwarded() -> None:
     n1 = node("n1")
     n2 = node("n2")
     old = known(n2, "n2")
@@ -224,8 +219,8 @@ def test_coverage_with_a_peer_that_asks_for_our_record_waits_for_its_delivery() 
     assert n1.converged
 
 
-def test_members_beyond_the_limit_are_not_taken_in() -> None:
-    """What peers send cannot fill the memory, and nonsense versions are ignored."""
+def test_member_limit_and_invalid_records_are_enforced_on_input() -> None:
+    """A peer must not be able to exhaust memory or to insert an impossible version."""
     n1 = node("n1")
     flood = [MemberRecord(name=f"x{n}", incarnation=1, version=2) for n in range(3 * NODES_MAX)]
     nonsense = MemberRecord(name="n2", incarnation=1, version=2**63)
@@ -233,11 +228,10 @@ def test_members_beyond_the_limit_are_not_taken_in() -> None:
     assert len(n1.members()) <= NODES_MAX
     assert n1.member("n2") is None
     deliver("n2", ExchangeRequest(records=[MemberRecord(name="n3", incarnation=1, version=2)]), n1)
-    assert n1.member("n3") is not None, "configured members always find room"
+    assert n1.member("n3") is not None, "a configured member should always be accepted"
 
 
-def test_members_are_copies() -> None:
-    """A caller cannot change what gossip knows, neither by what it gave nor by what it got."""
+def test_records_are_copied_on_input_and_output() -> None:
     n1 = node("n1")
     request = ExchangeRequest(records=[MemberRecord(name="n2", incarnation=1, version=2, leads=5)])
     n1.on_exchange(request, 0.0)
@@ -249,7 +243,6 @@ def test_members_are_copies() -> None:
 
 
 def test_gossip_without_peers_has_no_deadline() -> None:
-    """A single node has nobody to talk to."""
     n1 = node("n1", ("n1",))
     actions = n1.step(0.0)
     assert (actions.exchange, actions.deadline) == ((), None)
@@ -257,7 +250,7 @@ def test_gossip_without_peers_has_no_deadline() -> None:
 
 
 def test_a_record_that_a_peer_asked_for_is_not_sent_after_its_member_is_removed() -> None:
-    """The member is removed between the peer's request for its record and the step that would send the record."""
+    """The member is removed between the peer's request and the step that would send the record."""
     n1 = node("n1")
     n3 = node("n3")
     exchange(n1, "n1", n3, "n3", now=0.0)

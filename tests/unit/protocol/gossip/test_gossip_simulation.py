@@ -1,4 +1,4 @@
-"""Clusters of gossiping nodes in virtual rounds with loss: news reaches everybody in O(log n) rounds, doubts too."""
+"""Simulates gossip with message loss, in which updates and suspicions must spread in O(log n) rounds."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from kvnode.protocol.gossip import Gossip, GossipSettings
 
 LOSS = 0.3
 ROUND_S = 1.1
-"""A little more than the interval, so that jitter keeps every node to one round a turn."""
+"""Slightly longer than the gossip interval, so that every node runs one round per step despite jitter."""
 
 
 class Cluster:
-    """Nodes that run one round a turn; requests and answers are lost independently."""
+    """Nodes that gossip in lockstep rounds. Requests and responses are lost independently."""
 
     def __init__(self, nodes: int, seed: int, loss: float = LOSS) -> None:
         self.rng = Random(seed)
@@ -40,7 +40,7 @@ class Cluster:
         return self.rng.random() < self.loss
 
     def turn(self) -> None:
-        """Everybody's round, and after it what was asked for."""
+        """Run one round on every node, including the follow-ups with requested records."""
         self.now += ROUND_S
         for name, gossip in self.nodes.items():
             for _ in range(2):
@@ -56,7 +56,7 @@ class Cluster:
                         gossip.on_exchange_response(peer, response, self.now)
 
     def turns_until_agreed(self, turns_max: int) -> int:
-        """Turns until all living nodes know exactly the same; turns_max + 1 if they do not."""
+        """Return the number of rounds until all live nodes agree, or `turns_max + 1` if they do not."""
         for turn in range(turns_max + 1):
             views = [gossip.members() for name, gossip in self.nodes.items() if name != self.dead]
             if all(view == views[0] for view in views) and len(views[0]) == len(self.nodes):
@@ -66,7 +66,7 @@ class Cluster:
 
 
 def rounds_to_spread(nodes: int, seeds: int, loss: float = LOSS) -> list[int]:
-    """Rounds in which one node's change reaches all, one number a seed, sorted."""
+    """Return the sorted numbers of rounds, one per seed, that one node's update needs to reach all nodes."""
     rounds = []
     for seed in range(seeds):
         cluster = Cluster(nodes, seed, loss)
@@ -79,8 +79,8 @@ def rounds_to_spread(nodes: int, seeds: int, loss: float = LOSS) -> list[int]:
 
 
 @pytest.mark.parametrize("nodes", [3, 10, 20])
-def test_news_under_loss_reaches_everybody_in_logarithmic_rounds(nodes: int) -> None:
-    """30 % of all messages lost: at most 2 + 2 * log2(n) rounds, for every seed."""
+def test_update_reaches_all_nodes_in_logarithmic_rounds_despite_loss(nodes: int) -> None:
+    """With 30 % message loss, every seed needs at most 2 + 2 * log2(n) rounds."""
     rounds = rounds_to_spread(nodes, seeds=6)
     assert rounds[-1] <= 2 + 2 * math.log2(nodes)
 
@@ -101,8 +101,7 @@ def test_coverage_under_loss_reaches_all_and_never_claims_too_much() -> None:
     assert origin.converged
 
 
-def test_suspicion_of_a_living_node_is_refuted_under_loss() -> None:
-    """Wherever the doubt came first, in the end everybody has the suspect's later word."""
+def test_suspicion_of_a_live_node_is_refuted_despite_loss() -> None:
     cluster = Cluster(10, seed=2)
     cluster.turns_until_agreed(60)
     for suspecting in ("n03", "n07"):
@@ -114,8 +113,7 @@ def test_suspicion_of_a_living_node_is_refuted_under_loss() -> None:
         assert (member.suspected_by, member.version) == ("", 4)
 
 
-def test_suspicion_of_a_dead_node_spreads_and_stays() -> None:
-    """Nobody refutes it, so all the living agree on it."""
+def test_suspicion_of_a_dead_node_spreads_and_persists() -> None:
     cluster = Cluster(10, seed=3)
     cluster.turns_until_agreed(60)
     cluster.dead = "n05"
@@ -126,8 +124,8 @@ def test_suspicion_of_a_dead_node_spreads_and_stays() -> None:
     assert member.suspected_by == "n03"
 
 
-def test_quiet_cluster_exchanges_little() -> None:
-    """Without news a node sends one request without records about every five rounds."""
+def test_idle_cluster_sends_few_messages() -> None:
+    """Without updates, a node sends one request without records about every five rounds."""
     cluster = Cluster(10, seed=4, loss=0.0)
     for _ in range(60):
         cluster.turn()

@@ -1,4 +1,4 @@
-"""Which record wins: a join that no order, grouping or repetition of messages can mislead."""
+"""Tests that gossip records merge to the same result in any order, grouping or repetition."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ records = st.builds(
 def test_merge_is_commutative_associative_and_idempotent(
     a: MemberRecord, b: MemberRecord, c: MemberRecord
 ) -> None:
-    """The laws of a join semilattice, for any records, also for those no correct node makes."""
+    """The semilattice laws hold for all records, including those that no correct node creates."""
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
     assert merge(a, a) == a
@@ -61,23 +61,24 @@ def record(incarnation: int = 1, version: int = 2, **fields: object) -> MemberRe
         (record(), record(suspected_by="n3")),
     ],
 )
-def test_merge_prefers_the_newer_then_the_graver(loser: MemberRecord, winner: MemberRecord) -> None:
-    """Incarnation before version before severity before suspicion."""
+def test_merge_prefers_the_newer_record_then_the_more_severe_state(
+    loser: MemberRecord, winner: MemberRecord
+) -> None:
+    """The order of precedence is incarnation, version, severity of the state, and suspicion."""
     assert merge(loser, winner) == merge(winner, loser) == winner
 
 
-def test_merge_of_different_members_breaks_an_invariant() -> None:
-    """A record never speaks about another member."""
+def test_merge_of_different_members_violates_an_invariant() -> None:
     with pytest.raises(InvariantViolated):
         merge(MemberRecord(name="n1"), MemberRecord(name="n2"))
 
 
-def test_suspicion_is_above_the_word_it_doubts_and_below_the_next() -> None:
-    """Odd versions are suspicions: digests show them, and the member's next even version refutes them."""
-    word = record(version=4)
-    suspicion = suspected(word, "n3")
+def test_suspicion_is_ordered_between_the_suspected_version_and_the_next() -> None:
+    """Suspicions have odd versions, so digests reveal them and the member's next even version refutes them."""
+    original = record(version=4)
+    suspicion = suspected(original, "n3")
     refutation = record(version=next_own_version(suspicion.version))
-    assert [word.version, suspicion.version, refutation.version] == [4, 5, 6]
+    assert [original.version, suspicion.version, refutation.version] == [4, 5, 6]
     assert suspected(suspicion, "n1").version == 5
-    assert merge(merge(refutation, suspicion), word) == refutation
-    assert word.suspected_by == ""
+    assert merge(merge(refutation, suspicion), original) == refutation
+    assert original.suspected_by == ""

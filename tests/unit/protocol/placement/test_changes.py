@@ -1,4 +1,4 @@
-"""What operators may change: what is refused, in which words, and that everything may be said twice."""
+"""Tests of membership changes: which are rejected, with which messages, and that all are idempotent."""
 
 from __future__ import annotations
 
@@ -37,15 +37,15 @@ Wish = cluster_pb2.ChangeMembersRequest
 
 
 def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
-    """Of n1, n2, …"""
-    founders = {
+    """Return the initial map of a cluster of n1, n2, …"""
+    initial_members = {
         f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)
     }
-    return found(founders, SHARDS, wanted, 7, 1)
+    return found(initial_members, SHARDS, wanted, 7, 1)
 
 
 def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> LivenessView:
-    """All members answer but those; some nodes wait to be taken in."""
+    """Return a view in which all members but `down` are live, and the nodes in `waiting` want to join."""
     names = frozenset(f"n{number}" for number in range(1, members + 1)) - frozenset(down)
     return LivenessView(
         names, {name: JoinCandidate(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting}
@@ -69,11 +69,11 @@ def remove(name: str, copies: int = 0) -> Wish:
 
 
 def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
-    """Of each member."""
+    """Return each member's plan by name."""
     return {member.name: member.plan for member in known.members}
 
 
-# ---- what is refused --------------------------------------------------------------------------------------------------------
+# ---- rejected changes --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -129,10 +129,9 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
         ),
     ],
 )
-def test_change_that_can_never_come_true_is_refused_with_what_to_do(
+def test_change_that_cannot_complete_is_rejected_with_advice(
     nodes: int, wanted: int, wish: Wish, down: tuple[str, ...], says: str
 ) -> None:
-    """At once: nothing begins that would hang."""
     with pytest.raises(ChangeRefused, match=says):
         decide(cluster(nodes, wanted), wish, view(down))
 
@@ -149,8 +148,7 @@ def test_change_that_can_never_come_true_is_refused_with_what_to_do(
         (Wish(copies=8), "copies", "8; a shard has 1 to 7"),
     ],
 )
-def test_change_that_means_nothing_is_refused_with_its_field(wish: Wish, field: str, says: str) -> None:
-    """A mistake in the request, whatever the cluster does."""
+def test_invalid_change_is_rejected_with_the_field_name(wish: Wish, field: str, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says) as refused:
         decide(cluster(), wish, view())
     assert refused.value.field == field
@@ -160,24 +158,23 @@ def test_change_that_means_nothing_is_refused_with_its_field(wish: Wish, field: 
     "wish",
     [add("", "h:1"), add("n4~2", "h:1"), add("n 5", "h:1"), add("n5", "nowhere"), add("x" * 99, "h:1")],
 )
-def test_node_that_no_configuration_can_describe_is_not_invited(wish: Wish) -> None:
-    """It could never come; and a name that says which life it is could come a second time."""
+def test_node_with_an_invalid_name_or_address_is_not_invited(wish: Wish) -> None:
+    """Such a node could never join, and a name with a "~" suffix could collide with a replacement's name."""
     with pytest.raises(InvalidRequest):
         decide(cluster(), wish, view())
 
 
 @pytest.mark.parametrize("wish", [drain("n4", copies=8), remove("n4", copies=99)])
-def test_node_does_not_go_with_more_copies_than_a_shard_can_have(wish: Wish) -> None:
-    """The same bound as for copies by themselves."""
+def test_drain_and_remove_reject_a_replication_factor_above_the_maximum(wish: Wish) -> None:
     with pytest.raises(InvalidRequest):
         decide(cluster(), wish, view())
 
 
-# ---- what is decided --------------------------------------------------------------------------------------------------------
+# ---- accepted changes --------------------------------------------------------------------------------------
 
 
-def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
-    """One that waits is a member at once; another one is invited, and becomes one with its data directory."""
+def test_added_node_joins_immediately_or_when_it_starts() -> None:
+    """A waiting node joins at once. Any other node is invited, and joins when it presents its data directory."""
     known = cluster()
     joins = decide(known, add("n5"), view(waiting=["n5"]))
     assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will lead nothing",))
@@ -194,8 +191,8 @@ def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
             admitted(come, other)
 
 
-def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
-    """The new data directory has a name of its own: the old one must never be taken for it."""
+def test_lost_node_is_replaced_by_a_new_data_dir_or_by_another_node() -> None:
+    """A new data directory gets a new member name, so that it is never confused with the old one."""
     known = cluster()
     down = ["n4"]
     later = decide(known, replace("n4"), view(down))
@@ -210,14 +207,14 @@ def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
     assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 takes the place of n4", HOLDS)
 
 
-def test_lost_node_that_is_replaced_by_itself_gets_another_life() -> None:
-    """As if no other had been named: its own name says who comes, not that it is there still."""
+def test_replacing_a_node_by_its_own_name_creates_a_new_member() -> None:
+    """Passing the node's own name as `by` is the same as omitting `by`."""
     decision = decide(cluster(), replace("n4", by="n4"), view(["n4"], waiting=["n4"]))
     assert plans(decision.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
 
 
-def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> None:
-    """Another new directory waits under the same name; before it does the wish is only a repeated one."""
+def test_replacement_that_is_lost_before_it_gets_replicas_can_be_replaced() -> None:
+    """The request counts as a duplicate until another new data directory waits under the same name."""
     once = decide(cluster(), replace("n4"), view(["n4"], waiting=["n4"])).map
     down = ["n4", "n4~2"]
     assert decide(once, replace("n4"), view(down)).said == "n4 is being replaced already"
@@ -227,8 +224,8 @@ def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> 
     assert plans(again.map)["n4~2"] == REMOVE
 
 
-def test_member_that_shall_go_is_forgotten_once_it_holds_nothing() -> None:
-    """One that is drained stays a member, and may take shards again."""
+def test_removed_member_leaves_the_map_once_it_has_no_replicas() -> None:
+    """A drained member stays in the map and can be added again."""
     known = decide(cluster(), remove("n4"), view()).map
     assert departed(known, "n4") is known
     for number, shard in enumerate(known.shards):
@@ -243,14 +240,13 @@ def test_member_that_shall_go_is_forgotten_once_it_holds_nothing() -> None:
     assert decide(drained, add("n3"), view()).said == "n3 takes shards again"
 
 
-def test_copies_wanted_may_be_more_than_there_are_nodes_for() -> None:
-    """The wish stays, and the operator is told."""
+def test_replication_factor_above_the_node_count_is_accepted_with_a_warning() -> None:
     decision = decide(cluster(), Wish(copies=5), view())
     assert (decision.map.copies, decision.said) == (5, "each shard gets 5 copies")
     assert decision.warnings == ("there are 4 nodes: more copies come with more nodes",)
 
 
-# ---- whatever is asked for --------------------------------------------------------------------------------------------------
+# ---- properties of all changes -----------------------------------------------------------------------------
 
 
 REPEATED = {
@@ -274,11 +270,11 @@ REPEATED = {
 
 
 @pytest.mark.parametrize("case", REPEATED)
-def test_change_that_is_asked_for_twice_is_made_once(case: str) -> None:
-    """An operator, or a node whose answer was lost, may say it again at once: nothing changes, and the words say so."""
+def test_repeated_change_is_idempotent(case: str) -> None:
+    """An operator may repeat a request, or a node may retry it after a lost response."""
     wish, seen, says = REPEATED[case]
     first = decide(cluster(), wish, seen)
-    again = decide(first.map, wish, seen._replace(waiting={}))  # (Who waited is a member now.)
+    again = decide(first.map, wish, seen._replace(waiting={}))  # The waiting node has joined.
     assert again.map is first.map
     assert says in again.said
 
@@ -297,10 +293,10 @@ WISHES = st.one_of(
 @given(
     st.integers(1, 4), st.lists(st.tuples(WISHES, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12)
 )
-def test_map_after_any_changes_is_one_that_a_cluster_can_have(
+def test_map_stays_valid_after_any_sequence_of_changes(
     nodes: int, steps: list[tuple[Wish, set[str], list[str]]]
 ) -> None:
-    """Its epoch grows by one with each, somebody still holds the shards, and no name ever comes a second time."""
+    """Each change increments the epoch, some member can always host shards, and no member name is reused."""
     known = cluster(nodes)
     seen = set(plans(known))
     there = set(plans(known))
@@ -321,8 +317,8 @@ def test_map_after_any_changes_is_one_that_a_cluster_can_have(
         seen = seen | new
 
 
-def test_member_is_found_by_its_nodes_name_in_its_latest_life() -> None:
-    """Operators know nodes, not how often their disks were lost."""
+def test_member_of_resolves_a_node_name_to_its_current_member() -> None:
+    """Operators use node names, and need not know how often a node's disk was replaced."""
     known = successor(cluster())
     known.members.add(name="n4~2", address="h4:1")
     known.members.add(name="n4~3", address="h4:1")

@@ -1,4 +1,4 @@
-"""How many copies a shard has, on which nodes, and who is preferred to lead it."""
+"""Tests of the allocator: a shard's number of replicas, their nodes, and its preferred leader."""
 
 from __future__ import annotations
 
@@ -32,16 +32,17 @@ NODES = st.dictionaries(
         (6, 7, 5, 1),
     ],
 )
-def test_copies_of_a_shard_are_as_many_as_wanted_or_as_there_are_nodes_for(
+def test_effective_replication_is_limited_by_the_node_count(
     nodes: int, wanted: int, voters: int, followers: int
 ) -> None:
-    """With too few nodes the voters are an odd number: one more would only be one more that can be missing."""
+    """With too few nodes, the number of voters is odd, because one more voter would tolerate no more
+    failures.
+    """
     assert copies(nodes, wanted) == (voters, followers)
 
 
 @given(st.integers(1, 20), st.integers(1, 7))
-def test_copies_with_too_few_nodes_leave_an_odd_number_of_voters(nodes: int, wanted: int) -> None:
-    """At most one of the copies only follows."""
+def test_too_few_nodes_give_an_odd_number_of_voters_and_at_most_one_learner(nodes: int, wanted: int) -> None:
     voters, followers = copies(nodes, wanted)
     assert voters + followers == min(nodes, wanted)
     assert followers in (0, 1)
@@ -49,15 +50,15 @@ def test_copies_with_too_few_nodes_leave_an_odd_number_of_voters(nodes: int, wan
 
 
 def zones_of(names: Iterable[str], nodes: Mapping[str, str]) -> int:
-    """How many places they stand in; a node without a zone is one of its own."""
+    """Count the distinct zones of `names`. A node without a zone counts as its own zone."""
     return len(dict.fromkeys((nodes[name], "" if nodes[name] else name) for name in names))
 
 
 @given(NODES, st.integers(1, 7), st.data())
-def test_nodes_chosen_stand_apart_and_are_those_that_hold_the_shard(
+def test_choose_maximizes_zones_and_prefers_current_replicas(
     nodes: dict[str, str], count: int, data: st.DataObject
 ) -> None:
-    """As many zones as there can be; whoever holds it goes on, as long as no zone is missed for it."""
+    """Current replicas are kept as long as they are in distinct zones."""
     holders = data.draw(st.lists(st.sampled_from(sorted(nodes)), max_size=count, unique=True))
     load = data.draw(st.dictionaries(st.sampled_from(sorted(nodes)), st.integers(0, 9)))
     chosen = choose(3, nodes, count, holders, load)
@@ -68,24 +69,24 @@ def test_nodes_chosen_stand_apart_and_are_those_that_hold_the_shard(
 
 
 @given(NODES, st.integers(1, 7), st.integers(1, 40))
-def test_shards_are_dealt_the_same_whoever_deals(nodes: dict[str, str], wanted: int, shards: int) -> None:
-    """Each has its copies in as many zones as there can be."""
+def test_allocation_is_independent_of_node_order_and_spreads_over_zones(
+    nodes: dict[str, str], wanted: int, shards: int
+) -> None:
     shuffled = list(nodes.items())
     random.Random(shards).shuffle(shuffled)
-    dealt = deal(nodes, shards, wanted)
-    assert deal(dict(shuffled), shards, wanted) == dealt
-    for voters, followers in dealt:
+    allocation = deal(nodes, shards, wanted)
+    assert deal(dict(shuffled), shards, wanted) == allocation
+    for voters, followers in allocation:
         assert (len(voters), len(followers)) == copies(len(nodes), wanted)
         holders = [*voters, *followers]
         assert zones_of(holders, nodes) == min(len(holders), zones_of(nodes, nodes))
 
 
-def test_shards_dealt_to_zones_leave_no_node_without_a_part() -> None:
-    """Four nodes in three zones: those that share one share its copies."""
+def test_nodes_in_the_same_zone_share_its_replicas() -> None:
     nodes = {"n1": "x", "n2": "y", "n3": "z", "n4": "z"}
-    dealt = deal(nodes, 200, 3)
-    held = {name: sum(name in voters for voters, _ in dealt) for name in nodes}
-    preferred = {name: sum(name == voters[0] for voters, _ in dealt) for name in nodes}
+    allocation = deal(nodes, 200, 3)
+    held = {name: sum(name in voters for voters, _ in allocation) for name in nodes}
+    preferred = {name: sum(name == voters[0] for voters, _ in allocation) for name in nodes}
     assert (held["n1"], held["n2"], held["n3"] + held["n4"]) == (200, 200, 200)
     assert min(held["n3"], held["n4"]) > 60
     assert max(preferred.values()) - min(preferred.values()) <= 1

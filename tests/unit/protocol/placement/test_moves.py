@@ -1,4 +1,4 @@
-"""Which shards move: it ends, everybody who shall hold shards holds its part, and no node has much to do at once."""
+"""Tests of the rebalancer: it terminates, balances the replicas, and moves one replica per node at a time."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ ZONES = st.sampled_from(["", "", "x", "y", "z"])
 
 
 def cluster(zones: Sequence[str], shards: int, wanted: int = 3) -> ClusterMap:
-    """Founded by n1, n2, … in these zones."""
-    founders = {
+    """Return the initial map of a cluster of n1, n2, … in these zones."""
+    initial_members = {
         f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone)
         for number, zone in enumerate(zones, 1)
     }
-    return found(founders, shards, wanted, 7, 1)
+    return found(initial_members, shards, wanted, 7, 1)
 
 
 def with_members(known: ClusterMap, zones: Sequence[str]) -> ClusterMap:
-    """More of them, which hold nothing yet."""
+    """Return the map with additional members, which have no replicas yet."""
     following = successor(known)
     for number, zone in enumerate(zones, len(known.members) + 1):
         following.members.add(name=f"n{number}", address=f"h{number}:1", uid=f"disk{number}", zone=zone)
@@ -45,15 +45,15 @@ def with_members(known: ClusterMap, zones: Sequence[str]) -> ClusterMap:
 
 
 def with_plans(known: ClusterMap, plans: dict[str, cluster_pb2.MemberPlan]) -> ClusterMap:
-    """Some shall hold nothing any more."""
+    """Return the map with the plans of some members changed."""
     following = successor(known)
     for member in following.members:
         member.plan = plans.get(member.name, member.plan)
     return following
 
 
-def begun(known: ClusterMap, moves: Sequence[Move]) -> ClusterMap:
-    """As `ClusterMapController` writes them down."""
+def with_moves(known: ClusterMap, moves: Sequence[Move]) -> ClusterMap:
+    """Return the map with the moves recorded as started, as `ClusterMapController` does."""
     following = successor(known)
     for move in moves:
         assert not known.shards[move.shard].HasField("next")
@@ -61,29 +61,29 @@ def begun(known: ClusterMap, moves: Sequence[Move]) -> ClusterMap:
     return following
 
 
-def holders(replicas: members_pb2.Replicas) -> list[str]:
-    """Whoever has a copy."""
+def replica_names(replicas: members_pb2.Replicas) -> list[str]:
+    """Return the names of all voters and learners."""
     return [*replicas.voters, *replicas.followers]
 
 
-def takers(known: ClusterMap) -> dict[str, str]:
-    """Who may hold shards, with its zone."""
+def eligible(known: ClusterMap) -> dict[str, str]:
+    """Return the zone of each member that may host replicas."""
     return {member.name: member.zone for member in known.members if member.plan == HOLDS and member.uid}
 
 
 def loads(known: ClusterMap) -> dict[str, int]:
-    """How many shards each of them holds."""
-    return {name: sum(name in replicas_of(shard) for shard in known.shards) for name in takers(known)}
+    """Return the number of replicas on each eligible member."""
+    return {name: sum(name in replicas_of(shard) for shard in known.shards) for name in eligible(known)}
 
 
-def check_under_way(known: ClusterMap) -> None:
-    """A node that fills, or empties, does so one shard at a time."""
+def check_moves_in_flight(known: ClusterMap) -> None:
+    """Check that each node gains at most one replica and loses at most one at a time."""
     arriving = list[str]()
     leaving = list[str]()
     for shard in known.shards:
         if shard.HasField("next"):
-            before = holders(shard.now)
-            after = holders(shard.next)
+            before = replica_names(shard.now)
+            after = replica_names(shard.next)
             assert before != after
             arriving += [name for name in after if name not in before]
             leaving += [name for name in before if name not in after]
@@ -92,37 +92,37 @@ def check_under_way(known: ClusterMap) -> None:
 
 
 def settled(
-    known: ClusterMap, well: Collection[str] | None = None, order: Sequence[int] = (0,)
+    known: ClusterMap, healthy: Collection[str] | None = None, order: Sequence[int] = (0,)
 ) -> ClusterMap:
-    """Lets everything move until nothing does; `order`: which of those under way arrives first."""
+    """Run moves until none is left, and return the map. `order` selects which move completes next."""
     for step in range(40 * len(known.shards) + 40):
-        moves = next_moves(known, list(takers(known)) if well is None else well)
+        moves = next_moves(known, list(eligible(known)) if healthy is None else healthy)
         if moves:
-            known = begun(known, moves)
-        check_under_way(known)
-        under_way = [number for number, shard in enumerate(known.shards) if shard.HasField("next")]
-        if not under_way:
+            known = with_moves(known, moves)
+        check_moves_in_flight(known)
+        in_flight = [number for number, shard in enumerate(known.shards) if shard.HasField("next")]
+        if not in_flight:
             return known
-        number = under_way[order[step % len(order)] % len(under_way)]
+        number = in_flight[order[step % len(order)] % len(in_flight)]
         known = moved(known, number, known.shards[number].next)
-    raise AssertionError("replicas wander for ever")
+    raise AssertionError("rebalancing does not terminate")
 
 
 def check_settled(known: ClusterMap) -> None:
-    """Every shard has its copies, apart from each other; nobody could take a shard from a node that has two more."""
-    zones = takers(known)
+    """Check that every shard is fully replicated across zones, and that no move could improve the balance."""
+    zones = eligible(known)
     load = loads(known)
     for shard in known.shards:
-        held = holders(shard.now)
+        held = replica_names(shard.now)
         assert set(held) <= set(zones)
         assert (len(shard.now.voters), len(shard.now.followers)) == copies(len(zones), known.copies)
         assert zones_of(held, zones) == min(len(held), zones_of(zones, zones))
-        for giver in held:
-            for taker in zones:
-                if taker not in held and load[giver] > load[taker] + 1:
-                    others = [name for name in held if name != giver]
-                    assert zones_of([*others, taker], zones) < zones_of(held, zones), (
-                        f"{giver} keeps too much: {load}"
+        for source in held:
+            for destination in zones:
+                if destination not in held and load[source] > load[destination] + 1:
+                    others = [name for name in held if name != source]
+                    assert zones_of([*others, destination], zones) < zones_of(held, zones), (
+                        f"{source} has too many replicas: {load}"
                     )
 
 
@@ -137,14 +137,14 @@ ORDERS = st.lists(st.integers(0, 9), min_size=1, max_size=5)
     ORDERS,
     st.data(),
 )
-def test_shards_move_until_members_that_came_and_went_have_their_part(
+def test_replicas_are_balanced_after_members_join_and_leave(
     zones: list[str], more: list[str], shards: int, wanted: int, order: list[int], data: st.DataObject
 ) -> None:
-    """Nothing stays with who shall go, and loads differ by one at most. What was well stays where it is."""
+    """Departing members end up with no replicas, and the others' replica counts differ by at most one."""
     known = with_members(cluster(zones, shards, wanted), more)
     names = [member.name for member in known.members]
-    going = data.draw(st.lists(st.sampled_from(names), max_size=len(names) - 1, unique=True))
-    known = with_plans(known, {name: data.draw(st.sampled_from([DRAIN, REMOVE])) for name in going})
+    departing = data.draw(st.lists(st.sampled_from(names), max_size=len(names) - 1, unique=True))
+    known = with_plans(known, {name: data.draw(st.sampled_from([DRAIN, REMOVE])) for name in departing})
     done = settled(known, order=order)
     check_settled(done)
     load = loads(done)
@@ -154,69 +154,70 @@ def test_shards_move_until_members_that_came_and_went_have_their_part(
 @given(
     st.lists(ZONES, min_size=1, max_size=5), st.lists(ZONES, max_size=3), st.integers(1, 8), ORDERS, st.data()
 )
-def test_shards_move_as_zones_demand_and_are_balanced_within_that(
+def test_zone_diversity_takes_precedence_over_balance(
     zones: list[str], more: list[str], shards: int, order: list[int], data: st.DataObject
 ) -> None:
-    """Copies of a shard stand apart first; then nobody holds two more than a node that could take one."""
     known = with_members(cluster(zones, shards), more)
     names = [member.name for member in known.members]
-    going = data.draw(st.lists(st.sampled_from(names), max_size=len(names) - 1, unique=True))
-    check_settled(settled(with_plans(known, dict.fromkeys(going, REMOVE)), order=order))
+    departing = data.draw(st.lists(st.sampled_from(names), max_size=len(names) - 1, unique=True))
+    check_settled(settled(with_plans(known, dict.fromkeys(departing, REMOVE)), order=order))
 
 
 @given(st.integers(1, 7), st.integers(1, 20), st.integers(1, 5))
-def test_cluster_that_was_just_founded_moves_nothing(nodes: int, shards: int, wanted: int) -> None:
-    """Its shards are dealt as they would be moved; at most somebody else is preferred to lead one."""
+def test_new_cluster_moves_no_replicas(nodes: int, shards: int, wanted: int) -> None:
+    """The allocator and the rebalancer agree, so at most a preferred leader changes."""
     known = cluster([""] * nodes, shards, wanted)
-    for move in next_moves(known, list(takers(known))):
-        assert sorted(holders(move.replicas)) == sorted(holders(known.shards[move.shard].now))
+    for move in next_moves(known, list(eligible(known))):
+        assert sorted(replica_names(move.replicas)) == sorted(replica_names(known.shards[move.shard].now))
 
 
 @given(st.integers(1, 6), st.integers(1, 20), st.integers(1, 5), ORDERS)
-def test_member_that_joins_takes_over_its_part_and_nothing_else_moves(
+def test_only_moves_to_the_new_member_follow_a_join(
     nodes: int, shards: int, wanted: int, order: list[int]
 ) -> None:
-    """A shard's replicas change by the new node for one old, or not at all."""
     before = cluster([""] * nodes, shards, wanted)
     after = settled(with_members(before, [""]), order=order)
     check_settled(after)
     for old, new in zip(before.shards, after.shards, strict=True):
-        joined = [name for name in holders(new.now) if name not in holders(old.now)]
-        left = [name for name in holders(old.now) if name not in holders(new.now)]
+        joined = [name for name in replica_names(new.now) if name not in replica_names(old.now)]
+        left = [name for name in replica_names(old.now) if name not in replica_names(new.now)]
         assert joined in ([], [f"n{nodes + 1}"])
         assert len(left) <= len(joined)
 
 
 @given(st.integers(2, 6), st.integers(1, 8), st.integers(1, 5), st.data())
-def test_shard_keeps_its_copies_where_nobody_is_well_enough_to_take_one(
+def test_moves_use_only_healthy_members_and_keep_the_replica_count(
     nodes: int, shards: int, wanted: int, data: st.DataObject
 ) -> None:
-    """A member that shall go holds them until somebody else can. Whoever is not well gets nothing, and loses nothing. Of two
-    copies only one votes, unless two are all that is wanted."""
+    """A departing member keeps its replicas until a healthy member can take them.
+
+    An unhealthy member gains no replica, and loses none unless it is departing. Of two replicas only one
+    votes, unless the replication factor is two.
+    """
     known = cluster([""] * nodes, shards, wanted)
     names = [member.name for member in known.members]
-    going = data.draw(st.lists(st.sampled_from(names), max_size=nodes - 1, unique=True))
-    well = data.draw(st.lists(st.sampled_from(names), unique=True))
-    known = with_plans(known, dict.fromkeys(going, REMOVE))
-    for move in next_moves(known, well):
-        before = holders(known.shards[move.shard].now)
-        after = holders(move.replicas)
-        assert all(name in well for name in after if name not in before)
-        assert all(name in going or name in well for name in before if name not in after)
-        assert len(after) >= min(len(before), sum(copies(len(takers(known)), wanted)))
+    departing = data.draw(st.lists(st.sampled_from(names), max_size=nodes - 1, unique=True))
+    healthy = data.draw(st.lists(st.sampled_from(names), unique=True))
+    known = with_plans(known, dict.fromkeys(departing, REMOVE))
+    for move in next_moves(known, healthy):
+        before = replica_names(known.shards[move.shard].now)
+        after = replica_names(move.replicas)
+        assert all(name in healthy for name in after if name not in before)
+        assert all(name in departing or name in healthy for name in before if name not in after)
+        assert len(after) >= min(len(before), sum(copies(len(eligible(known)), wanted)))
         assert (len(move.replicas.voters), len(move.replicas.followers)) == copies(len(after), wanted)
 
 
-def test_lost_copies_are_made_again_before_anything_is_balanced() -> None:
-    """The shard with the fewest copies that answer comes first."""
+def test_repairs_take_precedence_over_balancing() -> None:
+    """The shard with the fewest live replicas is repaired first."""
     known = with_plans(with_members(cluster([""] * 3, 6), [""]), {"n3": REMOVE})
     known.shards[4].now.voters[:] = ["n3", "n1"]
     (move,) = next_moves(known, ["n1", "n2", "n4"])
     assert (move.shard, sorted(move.replicas.voters)) == (4, ["n1", "n2", "n4"])
 
 
-def test_shard_has_no_fewer_voters_while_a_lost_nodes_successor_has_not_come() -> None:
-    """Two of three go on; writes that only one of them has would be lost with it."""
+def test_voters_are_not_reduced_while_waiting_for_a_replacement() -> None:
+    """Shrinking to one voter would let a single further failure lose acknowledged writes."""
     known = with_plans(cluster([""] * 3, 4), {"n3": REMOVE})
     known.members.add(name="n3~2", address="h3:1")
     assert next_moves(known, ["n1", "n2"]) == []
@@ -226,8 +227,8 @@ def test_shard_has_no_fewer_voters_while_a_lost_nodes_successor_has_not_come() -
     assert sorted(move.replicas.voters) == ["n1", "n2", "n3~2"]
 
 
-def test_preferred_leaders_are_dealt_out_again_without_moving_anything() -> None:
-    """Else a node that came back, or came, would lead nothing."""
+def test_preferred_leaders_are_rebalanced_without_moving_replicas() -> None:
+    """Otherwise a node that joined or returned would lead no shard."""
     known = cluster([""] * 3, 9)
     for shard in known.shards:
         shard.now.voters[:] = ["n1", "n2", "n3"]
@@ -237,36 +238,36 @@ def test_preferred_leaders_are_dealt_out_again_without_moving_anything() -> None
     assert all(sorted(shard.now.voters) == ["n1", "n2", "n3"] for shard in done.shards)
 
 
-def test_invited_member_that_has_not_come_gets_nothing() -> None:
-    """Nobody waits for it."""
+def test_invited_member_gets_no_replicas_before_it_joins() -> None:
     known = successor(cluster([""] * 3, 4))
     known.members.add(name="n4", address="h4:1")
     assert next_moves(known, ["n1", "n2", "n3"]) == []
 
 
-def test_move_to_a_member_that_shall_go_is_abandoned() -> None:
-    """Else the removal of a node that died while it took shards would wait for it for ever."""
+def test_move_to_a_departing_member_is_abandoned() -> None:
+    """Otherwise the removal of a node that died while receiving replicas would wait forever."""
     before = with_members(cluster(["", "", ""], 1), [""])
     target = members_pb2.Replicas(voters=["n1", "n2", "n4"])
-    known = begun(before, [Move(0, target)])
+    known = with_moves(before, [Move(0, target)])
     assert not is_in_vain(known, 0)
     known = with_plans(known, {"n4": REMOVE})
     assert is_in_vain(known, 0)
     assert abandoned(known, 0, members_pb2.Replicas(voters=["n2", "n1", "n4"])) == known, (
-        "another move, long over"
+        "a report about a different move should be ignored"
     )
     after = abandoned(known, 0, target)
     assert (after.epoch, after.shards[0]) == (known.epoch + 1, before.shards[0])
 
 
-def test_move_from_a_member_that_shall_go_is_not_in_vain() -> None:
-    """It is what empties the member."""
+def test_move_from_a_departing_member_is_not_obsolete() -> None:
     known = with_plans(with_members(cluster(["", "", ""], 1), [""]), {"n3": REMOVE})
-    assert not is_in_vain(begun(known, [Move(0, members_pb2.Replicas(voters=["n1", "n2", "n4"]))]), 0)
+    assert not is_in_vain(with_moves(known, [Move(0, members_pb2.Replicas(voters=["n1", "n2", "n4"]))]), 0)
 
 
-def test_leaving_voter_that_is_preferred_nowhere_is_no_successor() -> None:
-    """Its own successor is invited, and has not come: nothing can move, and who decides must live on."""
+def test_departing_voter_is_not_chosen_as_preferred_leader() -> None:
+    """The replacement for n3 has not joined, so no replica can move, but a leader must be a member that
+    stays.
+    """
     known = cluster(["", "", ""], 8)
     for shard in known.shards:
         shard.now.voters[:] = ["n1", "n2", "n3"]

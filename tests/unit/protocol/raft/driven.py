@@ -1,4 +1,4 @@
-"""A Raft core without a shard around it: what it sends, answers and wants written, as lists."""
+"""A test driver for a bare Raft core, which exposes its outgoing requests, responses and reads as lists."""
 
 from __future__ import annotations
 
@@ -16,8 +16,12 @@ COMMAND = 1
 
 
 class DrivenRaft:
-    """Replica "a" of "a", "b", "c" (or more), with helpers that do what its driver and its peers do. All else is `core`'s. (No
-    subclass of it: a compiled class has none that are interpreted.)"""
+    """A Raft core, by default "a" of the voters "a", "b" and "c", with methods that act as its driver and
+    peers.
+
+    Other attributes are forwarded to `core`. This is a wrapper because an interpreted class cannot inherit
+    from a class compiled by mypyc.
+    """
 
     def __init__(
         self,
@@ -47,7 +51,7 @@ class DrivenRaft:
             now,
         )
         object.__setattr__(self, "core", core)
-        # Nobody was heard for long, unless a test says so.
+        # Disable leader stickiness until the test delivers a message from a leader.
         core.leader_heard_at = float("-inf")
 
     def __getattr__(self, name: str) -> Any:
@@ -57,26 +61,26 @@ class DrivenRaft:
         setattr(self.core, name, value)
 
     def write(self, now: float = 100.0) -> None:
-        """The disk takes everything that is due."""
+        """Make the pending hard state and entries durable."""
         hard_state = self.hard_state_due()
         entries = self.entries_due()
         index, term = (entries[-1].index, entries[-1].term) if entries else (0, 0)
         self.on_durable(index, term, hard_state.term if hard_state else 0, now)
 
     def sent(self) -> list[tuple[str, Any]]:
-        """Requests that left since the last call."""
+        """Return the requests sent since the last call."""
         sent = [(send.to, send.message) for send in self.out_send]
         self.out_send.clear()
         return sent
 
     def answers(self) -> list[Any]:
-        """Answers that wait for the disk since the last call."""
+        """Return the responses queued since the last call, which a driver would send after its next write."""
         answers = [answer.message for answer in self.out_answers]
         self.out_answers.clear()
         return answers
 
     def reads_out(self) -> list[tuple[object, int | None]]:
-        """Reads that were released since the last call."""
+        """Return the reads released since the last call."""
         reads = [(read.token, read.index) for read in self.out_reads]
         self.out_reads.clear()
         return reads
@@ -90,7 +94,7 @@ class DrivenRaft:
         pre: bool = False,
         transfer: bool = False,
     ) -> election_pb2.RequestVoteResponse:
-        """A peer asks for a vote; the answer that would leave."""
+        """Deliver a vote request from `candidate`, and return the response."""
         request = election_pb2.RequestVoteRequest(
             term=term,
             last_log_index=last[0],
@@ -106,7 +110,7 @@ class DrivenRaft:
     def voted(
         self, voter: str, term: int, granted: bool = True, pre: bool = False, now: float = 100.0
     ) -> None:
-        """A peer answers a question for a vote."""
+        """Deliver a vote response from `voter`."""
         self.on_vote(voter, election_pb2.RequestVoteResponse(term=term, granted=granted, pre_vote=pre), now)
 
     def append(
@@ -118,23 +122,23 @@ class DrivenRaft:
         commit: int = 0,
         now: float = 100.0,
     ) -> replication_pb2.ShardAppendResult:
-        """A leader's entries arrive; the answer that would leave."""
+        """Deliver an append from a leader, and return the response."""
         request = replication_pb2.ShardAppend(
             term=term, previous_index=previous[0], previous_term=previous[1], commit=commit
         )
-        for one in terms:
-            request.entries.add(term=one, kind=COMMAND)  # type: ignore[arg-type]
+        for entry_term in terms:
+            request.entries.add(term=entry_term, kind=COMMAND)  # type: ignore[arg-type]
         self.on_append(sender, request, None, now)
         answer: replication_pb2.ShardAppendResult = self.answers()[-1]
         return answer
 
     def result(self, peer: str, index: int, success: bool = True, now: float = 100.0, **fields: int) -> None:
-        """A follower's answer to an append of this term."""
+        """Deliver a follower's response to an append of the current term."""
         answer = replication_pb2.ShardAppendResult(term=self.term, success=success, index=index, **fields)
         self.on_append_result(peer, answer, now)
 
     def heartbeat(self, sender: str, term: int, commit: int = 0, match: int = 0, now: float = 100.0) -> bool:
-        """A leader's heartbeat arrives."""
+        """Deliver a leader's heartbeat, and return whether it was accepted."""
         return self.on_lead(
             sender, failure_detection_pb2.ShardLead(term=term, commit=commit, match=match), now
         )
@@ -148,17 +152,17 @@ class DrivenRaft:
         accepted: bool = True,
         term: int | None = None,
     ) -> None:
-        """A follower's answer to a heartbeat."""
+        """Deliver a follower's response to a heartbeat."""
         ack = failure_detection_pb2.ShardAck(term=self.term if term is None else term, accepted=accepted)
         self.on_lead_ack(peer, ack, round_, sent_at, now)
 
     def log_terms(self) -> list[int]:
-        """The terms of the entries."""
+        """Return the terms of the log's entries."""
         return [entry.term for entry in self.log.slice(self.log.first_index, 1 << 60)]
 
 
 def led(terms: tuple[int, ...] = (), term: int = 0, now: float = 100.0, **options: Any) -> DrivenRaft:
-    """A replica that has just won an election in `term + 1` by b's vote, everything but its first entry on disk."""
+    """Return a leader that has just been elected in `term + 1`, and whose first entry is not yet durable."""
     raft = DrivenRaft(terms, term, now=now, **options)
     raft.deadline = now
     raft.on_time(now)
@@ -173,7 +177,7 @@ def led(terms: tuple[int, ...] = (), term: int = 0, now: float = 100.0, **option
 
 
 def committed_in_term(now: float = 100.0, **options: Any) -> DrivenRaft:
-    """A leader whose first entry is committed."""
+    """Return a leader whose first entry is committed."""
     raft = led(now=now, **options)
     raft.write(now)
     take(raft, "b", now)
@@ -182,5 +186,5 @@ def committed_in_term(now: float = 100.0, **options: Any) -> DrivenRaft:
 
 
 def take(raft: DrivenRaft, peer: str, now: float = 100.0) -> replication_pb2.ShardAppend | None:
-    """The next append for a peer."""
+    """Return the leader's next append for `peer`, if there is one."""
     return leader.next_append(raft.core, peer, now)

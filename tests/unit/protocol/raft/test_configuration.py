@@ -1,4 +1,4 @@
-"""Who votes, also while that changes: majorities of two sides, and the configurations that a log holds."""
+"""Tests of Raft configurations: joint quorums, and how the configuration follows the log."""
 
 from __future__ import annotations
 
@@ -29,25 +29,25 @@ JOINT = Configuration(("a", "d", "e"), ("a", "b", "c"), ("f",))
 
 
 def command(configuration: Configuration) -> bytes:
-    """As it stands in the log."""
+    """Encode a configuration as the data of a log entry."""
     return replication_pb2.Command(configure=configuration.to_command()).SerializeToString()
 
 
 def entry(index: int, configuration: Configuration | None = None, term: int = 1) -> Entry:
-    """One of the log; None: any command."""
+    """Return a configuration entry, or an ordinary entry if `configuration` is None."""
     if configuration is None:
         return Entry(index, term, ENTRY_COMMAND, b"")
     return Entry(index, term, ENTRY_CONFIGURATION, command(configuration))
 
 
-# ---- majorities -------------------------------------------------------------------------------------------------------------
+# ---- quorums -----------------------------------------------------------------------------------------------
 
 
 @given(CONFIGURATIONS, VOTES)
-def test_vote_is_won_by_a_majority_of_each_side_and_lost_by_one_against_it(
+def test_election_is_won_by_both_majorities_and_lost_by_either(
     known: Configuration, votes: dict[str, bool]
 ) -> None:
-    """Neither learners nor strangers count, and who has not answered counts for neither."""
+    """Learners, non-members and voters that have not responded count neither for nor against."""
     sides = [side for side in (known.voters, known.outgoing) if side]
     assert known.has_won(votes) == all(
         sum(votes.get(name) is True for name in side) > len(side) // 2 for side in sides
@@ -59,8 +59,8 @@ def test_vote_is_won_by_a_majority_of_each_side_and_lost_by_one_against_it(
 
 
 @given(CONFIGURATIONS)
-def test_replicas_are_named_once_with_the_new_voters_first(known: Configuration) -> None:
-    """Who votes on both sides, too. What is written into the log says the same."""
+def test_replicas_are_listed_once_with_new_voters_first(known: Configuration) -> None:
+    """The configuration also survives a round trip through its log encoding."""
     assert list(known.electorate) == list(dict.fromkeys(known.voters + known.outgoing))
     assert list(known.replicas) == list(dict.fromkeys(known.voters + known.outgoing + known.learners))
     assert Configuration.of(replication_pb2.Command.FromString(command(known)).configure) == known
@@ -70,18 +70,16 @@ def test_replicas_are_named_once_with_the_new_voters_first(known: Configuration)
     ("yes", "won"), [("abc", False), ("ade", False), ("ab", False), ("bcde", True), ("abd", True)]
 )
 def test_joint_vote_needs_the_old_and_the_new_voters(yes: str, won: bool) -> None:
-    """Three voters that were, and three that will be; one of them is in both."""
     assert JOINT.has_won(dict.fromkeys(yes, True)) is won
     assert JOINT.has_lost(dict.fromkeys("bc", False))
     assert JOINT.has_lost(dict.fromkeys("de", False))
     assert not JOINT.has_lost(dict.fromkeys("cef", False))
 
 
-# ---- in the log -------------------------------------------------------------------------------------------------------------
+# ---- in the log --------------------------------------------------------------------------------------------
 
 
-def test_configuration_in_the_log_is_in_force_until_it_is_removed_again() -> None:
-    """Committed or not; then the one before counts again."""
+def test_configuration_applies_from_append_until_truncation() -> None:
     known = Configurations(4, THREE, [entry(4, JOINT), entry(5), entry(6, JOINT)])
     assert (known.last, known.last_index) == (JOINT, 6)
     assert not known.on_appended([entry(7)])
@@ -102,7 +100,7 @@ STEPS = st.lists(
 def test_configurations_follow_the_log_through_appends_and_truncations(
     steps: list[tuple[str, object]],
 ) -> None:
-    """Always the last one that the log has; what is applied is never removed, and need not be remembered."""
+    """The configuration in effect is always the log's last one. Applied entries are never truncated."""
     known = Configurations(0, THREE, [])
     log = [(0, THREE)]
     applied = 0
@@ -117,7 +115,7 @@ def test_configurations_follow_the_log_through_appends_and_truncations(
         elif step == "truncate" and isinstance(argument, int):
             first = max(applied, last - argument) + 1
             assert known.on_truncated(first) is (log[-1][0] >= first)
-            log = [one for one in log if one[0] < first]
+            log = [item for item in log if item[0] < first]
             last = first - 1
         elif isinstance(argument, int):
             applied = min(last, applied + argument)
@@ -125,8 +123,8 @@ def test_configurations_follow_the_log_through_appends_and_truncations(
         assert (known.last_index, known.last) == log[-1]
 
 
-def test_follower_counts_by_the_last_configuration_that_it_was_sent() -> None:
-    """It is in force before it is committed, and void when another leader's entries replace it."""
+def test_follower_uses_the_latest_configuration_in_its_log() -> None:
+    """The configuration applies before it is committed, and is reverted when another leader overwrites it."""
     follower = DrivenRaft((1,), term=1)
     request = replication_pb2.ShardAppend(term=1, previous_index=1, previous_term=1)
     request.entries.add(term=1, kind=ENTRY_CONFIGURATION, data=command(JOINT))
@@ -136,11 +134,11 @@ def test_follower_counts_by_the_last_configuration_that_it_was_sent() -> None:
     assert (follower.configuration, follower.voters) == (THREE, ("a", "b", "c"))
 
 
-# ---- at the leader ----------------------------------------------------------------------------------------------------------
+# ---- on the leader -----------------------------------------------------------------------------------------
 
 
-def test_leader_in_a_joint_configuration_commits_what_both_sides_have() -> None:
-    """It feeds the new replicas at once, and learners without counting them."""
+def test_joint_configuration_commits_only_with_both_majorities() -> None:
+    """The leader replicates to new voters and learners at once, but does not count the learners."""
     raft = committed_in_term()
     assert leader.may_configure(raft.core)
     leader.configure(raft.core, command(JOINT), 100.0)
@@ -157,16 +155,16 @@ def test_leader_in_a_joint_configuration_commits_what_both_sides_have() -> None:
     assert leader.may_configure(raft.core)
 
 
-def test_change_of_replicas_before_the_last_one_has_ended_is_a_mistake() -> None:
-    """Two at once could leave two groups that decide without each other; so could one before an entry of the own term."""
+def test_overlapping_configuration_changes_violate_an_invariant() -> None:
+    """Two concurrent changes could create disjoint quorums."""
     raft = committed_in_term()
     leader.configure(raft.core, command(JOINT), 100.0)
     with pytest.raises(InvariantViolated):
         leader.configure(raft.core, command(THREE), 100.0)
 
 
-def test_strong_read_in_a_joint_configuration_waits_for_both_sides() -> None:
-    """Another leader could have been elected by one of them."""
+def test_strong_read_in_a_joint_configuration_waits_for_both_majorities() -> None:
+    """A single majority does not prove that no other leader has been elected."""
     raft = committed_in_term()
     leader.configure(raft.core, command(Configuration(("c", "d", "e"), ("a", "b", "c"))), 100.0)
     leader.on_read(raft.core, "read", 100.0)

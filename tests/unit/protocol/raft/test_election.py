@@ -1,4 +1,4 @@
-"""Elections: who may ask, who may be granted a vote, when it counts (Ongaro 2014, sections 3.4, 3.6.1, 4.2.3, 9.6)."""
+"""Tests of Raft elections and pre-vote (Ongaro 2014, sections 3.4, 3.6.1, 4.2.3 and 9.6)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, led
 
 
-def test_election_timeout_passed_asks_before_it_campaigns() -> None:
-    """Pre-vote: neither term nor vote change until a majority has promised."""
+def test_election_timeout_starts_a_pre_vote() -> None:
+    """The term and the vote do not change until a majority has granted the pre-vote."""
     raft = DrivenRaft((1,), term=1)
     raft.on_time(raft.deadline)
     assert (raft.role, raft.term, raft.vote) == (Role.PRE_CANDIDATE, 1, "")
@@ -19,15 +19,14 @@ def test_election_timeout_passed_asks_before_it_campaigns() -> None:
     assert raft.hard_state_due() is None
 
 
-def test_election_deadline_before_it_passes_asks_nobody() -> None:
-    """A timer that is due too early is harmless."""
+def test_timer_before_the_election_deadline_does_nothing() -> None:
     raft = DrivenRaft()
     raft.on_time(raft.deadline - 0.001)
     assert (raft.role, raft.sent()) == (Role.FOLLOWER, [])
 
 
 def test_deferred_first_campaign_waits_for_a_late_preferred_leader_but_not_forever() -> None:
-    """The replica stays silent through the longest election timeout, and still campaigns if the preferred leader is dead."""
+    """The replica waits longer than the maximum election timeout, but campaigns if no leader appears."""
     raft = DrivenRaft(voters="bac", now=100.0)
     raft.defer_first_campaign()
     raft.on_time(100.0 + 2 * raft.settings.election_timeout_max)
@@ -47,8 +46,8 @@ def test_first_campaign_is_not_deferred_for_the_preferred_leader_or_in_a_later_t
     assert raft.deadline == deadline
 
 
-def test_promise_of_a_majority_starts_a_new_term() -> None:
-    """The candidate votes for itself, and asks with its last entry."""
+def test_pre_vote_majority_starts_a_new_term() -> None:
+    """The candidate votes for itself, and sends its last index and term with the vote requests."""
     raft = DrivenRaft((1, 1), term=1)
     raft.on_time(raft.deadline)
     raft.sent()
@@ -60,8 +59,8 @@ def test_promise_of_a_majority_starts_a_new_term() -> None:
     ]
 
 
-def test_own_vote_not_on_disk_does_not_win() -> None:
-    """Invariant 1: a crash would forget it, and the replica could vote for another in the same term."""
+def test_candidate_wins_only_once_its_own_vote_is_durable() -> None:
+    """A crash could lose the vote, and the replica could then vote again in the same term (invariant 1)."""
     raft = DrivenRaft()
     raft.on_time(raft.deadline)
     raft.voted("b", 1, pre=True)
@@ -71,8 +70,7 @@ def test_own_vote_not_on_disk_does_not_win() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_votes_of_older_questions_are_void() -> None:
-    """A late grant of an earlier term counts for nothing; so does a promise when votes are counted."""
+def test_candidate_ignores_votes_from_earlier_terms_and_pre_votes() -> None:
     raft = DrivenRaft()
     raft.on_time(raft.deadline)
     raft.voted("b", 1, pre=True)
@@ -88,8 +86,7 @@ def test_votes_of_older_questions_are_void() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_vote_granted_then_a_late_refusal_still_counts() -> None:
-    """Of five, one voter's late refusal of an older question must not hide its grant."""
+def test_late_rejection_does_not_cancel_a_granted_vote() -> None:
     raft = DrivenRaft(voters="abcde")
     raft.on_time(raft.deadline)
     for voter in "bc":
@@ -101,16 +98,14 @@ def test_vote_granted_then_a_late_refusal_still_counts() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_votes_of_strangers_do_not_count() -> None:
-    """Only voters vote."""
+def test_votes_from_non_voters_do_not_count() -> None:
     raft = DrivenRaft()
     raft.on_time(raft.deadline)
     raft.voted("z", 1, pre=True)
     assert raft.role is Role.PRE_CANDIDATE
 
 
-def test_refusals_of_a_majority_end_the_campaign() -> None:
-    """It waits for its next time-out."""
+def test_majority_of_rejections_ends_the_campaign() -> None:
     raft = DrivenRaft()
     raft.on_time(raft.deadline)
     raft.voted("b", 0, granted=False, pre=True)
@@ -118,23 +113,23 @@ def test_refusals_of_a_majority_end_the_campaign() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_vote_answer_of_a_later_term_makes_a_follower() -> None:
-    """A refused pre-vote tells a replica that was away what the term is."""
+def test_vote_response_with_a_higher_term_makes_a_follower() -> None:
+    """A rejected pre-vote is how a replica that was partitioned learns the current term."""
     raft = DrivenRaft(term=1)
     raft.on_time(raft.deadline)
     raft.voted("b", 7, granted=False, pre=True)
     assert (raft.role, raft.term, raft.vote) == (Role.FOLLOWER, 7, "")
 
 
-def test_vote_granted_is_answered_behind_its_record() -> None:
-    """The answer is in the same Ready as the hard state that it depends on."""
+def test_granted_vote_is_persisted_with_the_response() -> None:
+    """The response is in the same `Ready` as the hard state that it depends on."""
     raft = DrivenRaft(term=1)
     assert raft.ask_vote("b", 2).granted
     assert raft.hard_state_due() == (2, "b", 0)
 
 
-def test_second_candidate_of_a_term_is_refused() -> None:
-    """One vote a term; a repeated question of the same candidate is granted again."""
+def test_voter_grants_one_vote_per_term() -> None:
+    """A repeated request from the same candidate is granted again."""
     raft = DrivenRaft(term=1)
     assert raft.ask_vote("b", 2).granted
     assert not raft.ask_vote("c", 2).granted
@@ -142,21 +137,22 @@ def test_second_candidate_of_a_term_is_refused() -> None:
     assert raft.ask_vote("c", 3).granted
 
 
-def test_vote_remembered_from_disk_holds_after_a_restart() -> None:
-    """Hard state is what a restarted voter knows."""
+def test_persisted_vote_holds_after_a_restart() -> None:
     raft = DrivenRaft(term=2, vote="b")
     assert not raft.ask_vote("c", 2).granted
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_candidate_that_is_no_voter_here_may_get_the_vote(pre: bool) -> None:
-    """This replica's configuration may be older than the candidate's. (Who is no member at all is refused by `PeerHeaders`.)"""
+def test_candidate_missing_from_the_local_configuration_can_get_the_vote(pre: bool) -> None:
+    """The voter's configuration may be older than the candidate's. `PeerHeaders` rejects real non-members."""
     assert DrivenRaft().ask_vote("z", 1, pre=pre).granted
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_learner_that_is_asked_for_a_vote_gives_it(pre: bool) -> None:
-    """It may vote by now and not know it yet: were it to refuse, the shard could stay without a leader."""
+def test_learner_grants_votes(pre: bool) -> None:
+    """The learner may have been promoted without knowing it, and a rejection could leave the shard
+    leaderless.
+    """
     assert DrivenRaft(voters="bcd").ask_vote("b", 1, pre=pre).granted
 
 
@@ -164,20 +160,22 @@ def test_learner_that_is_asked_for_a_vote_gives_it(pre: bool) -> None:
     ("last", "granted"), [((5, 2), True), ((9, 3), True), ((4, 2), False), ((9, 1), False)]
 )
 @pytest.mark.parametrize("pre", [False, True])
-def test_voter_that_gave_the_shard_away_once_votes_as_if_it_had_that_log(
+def test_readded_voter_rejects_candidates_behind_its_former_log(
     last: tuple[int, int], granted: bool, pre: bool
 ) -> None:
-    """Entries that its old log made a majority's must not be forgotten with it."""
+    """Entries that were committed with the help of the replica's deleted log must not be lost."""
     raft = DrivenRaft(term=2)
     raft.floor = (2, 5)
     assert raft.ask_vote("b", 3, last, pre=pre).granted is granted
 
 
 @pytest.mark.parametrize(("terms", "campaigns"), [((1, 2), False), ((1, 2, 2), True), ((1, 3), True)])
-def test_replica_that_gave_the_shard_away_once_does_not_vote_for_its_own_shorter_log(
+def test_readded_replica_does_not_campaign_while_behind_its_former_log(
     terms: tuple[int, ...], campaigns: bool
 ) -> None:
-    """A snapshot from before it left makes it a voter again. With one that was cut off since then it would be a majority."""
+    """An old snapshot can make the replica a voter again, and with another stale voter it would form a
+    majority.
+    """
     raft = DrivenRaft(terms, term=3)
     raft.floor = (2, 3)
     raft.on_time(raft.deadline)
@@ -188,13 +186,13 @@ def test_replica_that_gave_the_shard_away_once_does_not_vote_for_its_own_shorter
     ("last", "granted"), [((2, 2), True), ((3, 2), True), ((1, 3), True), ((1, 2), False), ((9, 1), False)]
 )
 @pytest.mark.parametrize("pre", [False, True])
-def test_candidate_with_an_older_log_is_refused(last: tuple[int, int], granted: bool, pre: bool) -> None:
-    """Leader Completeness rests on it (section 3.6.1); the promise follows the same rule."""
+def test_candidate_with_an_outdated_log_is_rejected(last: tuple[int, int], granted: bool, pre: bool) -> None:
+    """Leader Completeness depends on this rule (section 3.6.1), which applies to pre-votes too."""
     assert DrivenRaft((1, 2), term=2).ask_vote("b", 3, last, pre=pre).granted is granted
 
 
-def test_pre_vote_granted_changes_nothing_on_the_voter() -> None:
-    """A promise is not a vote: two may have it."""
+def test_granting_a_pre_vote_changes_no_state() -> None:
+    """Unlike a vote, a pre-vote may be granted to two candidates."""
     raft = DrivenRaft(term=1)
     assert raft.ask_vote("b", 2, pre=True).granted
     assert raft.ask_vote("c", 2, pre=True).granted
@@ -203,32 +201,34 @@ def test_pre_vote_granted_changes_nothing_on_the_voter() -> None:
 
 
 @pytest.mark.parametrize("pre", [False, True])
-def test_voter_that_hears_its_leader_refuses_and_keeps_its_term(pre: bool) -> None:
-    """Section 4.2.3: nobody disturbs a leader that is heard, not even with a term."""
+def test_voter_with_a_live_leader_rejects_votes_and_keeps_its_term(pre: bool) -> None:
+    """Leader stickiness keeps a candidate with a higher term from disrupting a healthy leader (section
+    4.2.3).
+    """
     raft = DrivenRaft(term=1)
     raft.append("b", 1, (0, 0), now=100.0)
-    answer = raft.ask_vote("c", 9, now=100.8, pre=pre)
-    assert (answer.granted, answer.term, raft.term) == (False, 1, 1)
+    response = raft.ask_vote("c", 9, now=100.8, pre=pre)
+    assert (response.granted, response.term, raft.term) == (False, 1, 1)
     assert raft.ask_vote("c", 9, now=100.81, pre=pre).granted
 
 
-def test_leadership_transfer_is_not_refused_by_loyal_voters() -> None:
-    """The leader itself asked for it (section 3.10)."""
+def test_leadership_transfer_overrides_leader_stickiness() -> None:
+    """The leader itself requested the election (section 3.10)."""
     raft = DrivenRaft(term=1)
     raft.append("b", 1, (0, 0), now=100.0)
     assert raft.ask_vote("c", 2, now=100.1, transfer=True).granted
 
 
-def test_leader_refuses_candidates_while_it_leads() -> None:
-    """It hears itself; check-quorum decides when it must doubt."""
+def test_leader_rejects_vote_requests_except_for_a_transfer() -> None:
+    """Check-quorum, and not a candidate, decides when the leader steps down."""
     raft = led()
-    answer = raft.ask_vote("c", 9)
-    assert (answer.granted, raft.role, raft.term) == (False, Role.LEADER, 1)
+    response = raft.ask_vote("c", 9)
+    assert (response.granted, raft.role, raft.term) == (False, Role.LEADER, 1)
     assert raft.ask_vote("c", 9, transfer=True).granted
 
 
-def test_own_campaign_never_begins_within_its_own_promise() -> None:
-    """A candidate votes for itself: were its time-out shorter than its promise, a leader's lease could be broken by it."""
+def test_election_timeout_never_expires_during_leader_stickiness() -> None:
+    """A candidate votes for itself, so an earlier timeout could violate the leader's lease."""
     for seed in range(200):
         raft = DrivenRaft(term=1)
         raft.rng.seed(seed)
@@ -236,8 +236,8 @@ def test_own_campaign_never_begins_within_its_own_promise() -> None:
         assert not raft.hears_leader(raft.deadline)
 
 
-def test_restarted_voter_keeps_the_longest_promise_it_can_have_made() -> None:
-    """It has forgotten when it last heard its leader."""
+def test_restarted_voter_assumes_the_longest_leader_stickiness() -> None:
+    """The voter does not remember when it last heard from its leader."""
     from kvnode.protocol.raft.configuration import Configuration
     from kvnode.protocol.raft.core import Raft
     from kvnode.protocol.raft.log import RaftLog
@@ -252,8 +252,8 @@ def test_restarted_voter_keeps_the_longest_promise_it_can_have_made() -> None:
     assert not new.hears_leader(50.0)
 
 
-def test_candidate_that_hears_the_terms_leader_follows_it() -> None:
-    """Section 3.4: and it keeps its vote, since the term is the same."""
+def test_candidate_follows_a_leader_of_its_own_term() -> None:
+    """The term does not change, so the candidate keeps its vote (section 3.4)."""
     raft = DrivenRaft()
     raft.on_time(raft.deadline)
     raft.voted("b", 1, pre=True)
@@ -261,8 +261,7 @@ def test_candidate_that_hears_the_terms_leader_follows_it() -> None:
     assert (raft.role, raft.leader, raft.vote) == (Role.FOLLOWER, "c", "a")
 
 
-def test_single_voter_leads_once_its_vote_is_on_disk() -> None:
-    """A majority of one, and the same rule."""
+def test_single_voter_leads_once_its_vote_is_durable() -> None:
     raft = DrivenRaft(voters="a")
     raft.on_time(raft.deadline)
     assert raft.role is Role.CANDIDATE
@@ -273,8 +272,8 @@ def test_single_voter_leads_once_its_vote_is_on_disk() -> None:
 
 
 @pytest.mark.parametrize("condition", ["stalled", "full", "learner"])
-def test_replica_that_could_not_lead_does_not_campaign(condition: str) -> None:
-    """A hanging or full disk, or no vote: it waits for another time-out, and refuses the word to campaign."""
+def test_replica_that_cannot_lead_does_not_campaign(condition: str) -> None:
+    """A learner, or a replica with a stalled or full disk, ignores both its election timeout and TimeoutNow."""
     raft = DrivenRaft(term=1, voters="bcd" if condition == "learner" else "abc")
     if condition == "stalled":
         raft.on_disk_stalled(True, 100.0)
@@ -288,8 +287,8 @@ def test_replica_that_could_not_lead_does_not_campaign(condition: str) -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_failed_leaders_node_moves_the_campaign_forward_and_no_further() -> None:
-    """Detection helps, and grants nothing: not before voters may agree, and one replica after the other."""
+def test_leader_failure_brings_the_campaign_forward_to_the_end_of_stickiness() -> None:
+    """The replicas campaign at staggered times, and not before the voters may grant votes."""
     deadlines = []
     for me in "ac":
         raft = DrivenRaft(term=1, me=me)
@@ -304,8 +303,8 @@ def test_failed_leaders_node_moves_the_campaign_forward_and_no_further() -> None
 
 
 @pytest.mark.parametrize("but", ["", "a lease", "alive", "heard again", "an earlier term"])
-def test_voter_is_released_early_only_by_a_failed_leader_without_a_lease(but: str) -> None:
-    """The detector may be wrong, and a leader with a lease still be serving reads."""
+def test_stickiness_ends_early_only_for_a_failed_leader_without_a_lease(but: str) -> None:
+    """The failure detector may be wrong, and a leader with a lease may still be serving reads."""
     raft = DrivenRaft(term=1)
     raft.on_lead("b", ShardLead(term=1, without_lease=but != "a lease"), 100.0)
     if but == "an earlier term":
@@ -319,8 +318,8 @@ def test_voter_is_released_early_only_by_a_failed_leader_without_a_lease(but: st
     assert raft.ask_vote("c", 3, now=100.41).granted == (not but)
 
 
-def test_released_replica_that_is_refused_asks_again_at_the_usual_time() -> None:
-    """The other voter may be of an older release, or not have noticed yet."""
+def test_rejected_early_campaign_is_retried_at_the_normal_time() -> None:
+    """The other voter may not have detected the leader's failure yet."""
     raft = DrivenRaft(term=1)
     raft.on_lead("b", ShardLead(term=1, without_lease=True), 100.0)
     raft.on_node_failed("b", 100.1)
@@ -329,8 +328,7 @@ def test_released_replica_that_is_refused_asks_again_at_the_usual_time() -> None
     assert 100.808 <= raft.deadline < 100.87
 
 
-def test_word_to_campaign_in_another_term_is_void() -> None:
-    """A late or repeated TimeoutNow changes nothing."""
+def test_timeout_now_from_another_term_is_ignored() -> None:
     raft = DrivenRaft(term=3)
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=2), 100.0)
     assert raft.role is Role.FOLLOWER

@@ -1,4 +1,4 @@
-"""A leadership on its way to another replica: for how long writes wait for it, and who does not take it."""
+"""Tests of leadership transfer: how long it may block writes, and which replicas decline it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,11 @@ from kvnode.types import Entry
 from tests.unit.protocol.raft.driven import COMMAND, DrivenRaft, committed_in_term, led, take
 
 
-def test_successor_that_does_not_catch_up_is_waited_for_a_quarter_of_the_election_timeout() -> None:
-    """200 ms of 800: a caller should not notice it. Who stops may be more patient."""
+def test_transfer_to_a_lagging_target_times_out_after_a_quarter_election_timeout() -> None:
+    """The limit of 200 ms keeps the pause short for clients.
+
+    A node that is shutting down may pass a longer one.
+    """
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
@@ -26,8 +29,11 @@ def test_successor_that_does_not_catch_up_is_waited_for_a_quarter_of_the_electio
     assert raft.transfer is not None
 
 
-def test_successor_that_was_told_is_waited_for_longer() -> None:
-    """It may be slow to campaign. With proposals in between it would depose its leader, and lose for its shorter log."""
+def test_transfer_waits_longer_once_timeout_now_is_sent() -> None:
+    """The target may campaign late.
+
+    If writes had resumed, it would depose the leader and lose with a shorter log.
+    """
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
@@ -42,21 +48,22 @@ def test_successor_that_was_told_is_waited_for_longer() -> None:
 
 
 @pytest.mark.parametrize(("to", "term", "goes_on"), [("b", 1, True), ("c", 1, False), ("b", 0, False)])
-def test_successor_that_refuses_ends_the_transfer_it_was_asked_for(to: str, term: int, goes_on: bool) -> None:
-    """The leader takes writes again at once; a late refusal of another transfer changes nothing. The lease stays given up: the
-    word may have been heard."""
+def test_refusal_aborts_only_the_matching_transfer(to: str, term: int, is_aborted: bool) -> None:
+    """The leader accepts writes again, but does not regain its lease because TimeoutNow may have been
+    received.
+    """
     raft = committed_in_term(leader_lease=True)
     raft.ack("b", 1, sent_at=100.0, now=100.0)
     assert leader.holds_lease(raft.core, 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
     assert [to for to, _ in raft.sent()] == ["b"]
     leader.on_transfer_refused(raft.core, to, term)
-    assert (raft.transfer is None) == goes_on
+    assert (raft.transfer is None) == is_aborted
     assert not leader.holds_lease(raft.core, 100.0)
 
 
-def test_leaving_replica_does_not_campaign_by_itself_or_on_the_leaders_word() -> None:
-    """It would take a leadership with it. It follows and votes to the end."""
+def test_leaving_replica_does_not_campaign_even_on_timeout_now() -> None:
+    """A leaving replica would soon lose the leadership again, but it keeps following and voting."""
     raft = DrivenRaft(term=3)
     raft.on_leaving(100.0)
     assert not raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
@@ -68,9 +75,9 @@ def test_leaving_replica_does_not_campaign_by_itself_or_on_the_leaders_word() ->
     assert raft.leader == "b"
 
 
-@pytest.mark.parametrize("votes", ["promise", "vote"])
-def test_candidate_that_leaves_gives_up_the_election(votes: str) -> None:
-    """The vote it still gets is void, and its own stays given."""
+@pytest.mark.parametrize("votes", ["pre-vote", "vote"])
+def test_leaving_candidate_abandons_its_election(votes: str) -> None:
+    """Votes that arrive later are ignored, and the candidate's own vote stays cast."""
     raft = DrivenRaft(term=3)
     raft.on_time(raft.deadline)
     if votes == "vote":
@@ -79,20 +86,18 @@ def test_candidate_that_leaves_gives_up_the_election(votes: str) -> None:
     term = raft.term
     vote = raft.vote
     raft.on_leaving(101.0)
-    raft.voted("b", 4, pre=votes == "promise", now=101.0)
+    raft.voted("b", 4, pre=votes == "pre-vote", now=101.0)
     assert (raft.role, raft.term, raft.vote) == (Role.FOLLOWER, term, vote)
 
 
-def test_leader_that_leaves_leads_until_somebody_else_does() -> None:
-    """Writes go on while it looks for a successor."""
+def test_leaving_leader_accepts_writes_until_it_transfers_leadership() -> None:
     raft = committed_in_term()
     raft.on_leaving(100.0)
     assert raft.role is Role.LEADER
     assert leader.propose(raft.core, [b"1"], 100.0) == 2
 
 
-def test_word_to_campaign_that_is_taken_says_so() -> None:
-    """So the leader waits; a second word, for the same term, is refused."""
+def test_timeout_now_is_accepted_once_per_term() -> None:
     raft = DrivenRaft(term=3)
     assert raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
     assert not raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
@@ -101,23 +106,24 @@ def test_word_to_campaign_that_is_taken_says_so() -> None:
 @pytest.mark.parametrize(
     ("entries", "size", "close"), [(999, 100, True), (1_000, 100, False), (3, 500_000, False)]
 )
-def test_follower_is_close_while_one_append_brings_all_it_lacks(entries: int, size: int, close: bool) -> None:
-    """Writes wait for the rest of it: neither many entries nor large ones may be on their way."""
+def test_follower_is_caught_up_if_one_append_covers_its_lag(entries: int, size: int, caught_up: bool) -> None:
+    """A transfer blocks writes until the target has every entry, so the lag must be small in count and in
+    bytes.
+    """
     raft = led(voters="cab", me="a")
     raft.write()
     take(raft, "c")
     raft.result("c", 1)
     raft.log.append([Entry(2 + number, 1, COMMAND, bytes(size)) for number in range(entries)])
-    assert leader.is_close(raft.core, "c") == close
+    assert leader.is_close(raft.core, "c") == caught_up
     for now in (100.0, 106.0):
         leader.maybe_rebalance(raft.core, True, now)
-    assert (raft.transfer is not None) == close
-    assert not leader.is_close(raft.core, "b"), "nothing is known of it yet"
+    assert (raft.transfer is not None) == caught_up
+    assert not leader.is_close(raft.core, "b"), "the progress of b is still unknown"
 
 
-def test_follower_that_lacks_entries_which_are_cut_is_not_close() -> None:
-    """They were sent, and the log keeps no more than some megabytes behind its flush: neither who rebalances nor who leaves may
-    ask for them."""
+def test_follower_that_lacks_compacted_entries_is_not_caught_up() -> None:
+    """The entries were sent and then compacted, so the check must not try to read them from the log."""
     raft = led(voters="cab", me="a")
     raft.write()
     take(raft, "c")

@@ -1,4 +1,4 @@
-"""What a replica remembers of the leader before, when it comes to lead: since when, whom it followed, why it leads."""
+"""Tests of the leader history: each leadership's previous leader, time without a leader, and cause."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, led, take
 
 
-def told(raft: DrivenRaft) -> list[Leadership]:
-    """Its own leaderships."""
+def own_leaderships(raft: DrivenRaft) -> list[Leadership]:
+    """Return the recorded leaderships of the replica under test, "a"."""
     return [leadership for leadership in raft.out_leaderships if leadership.leader == "a"]
 
 
 def win(raft: DrivenRaft, now: float) -> None:
-    """It campaigns at `now`, and b votes for it; its first entry is not on anybody's disk yet."""
+    """Make the replica win an election at `now` with b's vote. Its first entry is not yet durable."""
     raft.on_time(now)
     raft.voted("b", raft.term + 1, pre=True, now=now)
     raft.write(now)
@@ -32,44 +32,43 @@ def win(raft: DrivenRaft, now: float) -> None:
 
 
 def commit(raft: DrivenRaft, now: float) -> None:
-    """Its log is on its own disk and b's."""
+    """Commit the leader's log by making it durable locally and on b."""
     raft.write(now)
     take(raft, "b", now)
     raft.result("b", raft.log.last_index, now=now)
 
 
-def test_leadership_after_a_time_out_is_counted_from_the_last_word_to_the_first_commit() -> None:
-    """Neither the campaign nor the votes are the end of it: only a committed entry lets it serve."""
+def test_leaderless_time_runs_from_the_last_contact_to_the_first_commit() -> None:
+    """Winning the election is not enough, because a leader can serve only after committing an entry."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     win(raft, 103.0)
-    assert told(raft) == []
+    assert own_leaderships(raft) == []
     commit(raft, 103.5)
-    assert told(raft) == [Leadership(2, "a", "c", 101.0, 103.5, LEADERSHIP_CAUSE_TIMEOUT)]
+    assert own_leaderships(raft) == [Leadership(2, "a", "c", 101.0, 103.5, LEADERSHIP_CAUSE_TIMEOUT)]
     raft.result("b", raft.log.last_index, now=104.0)
-    assert len(told(raft)) == 1
+    assert len(own_leaderships(raft)) == 1
 
 
-def test_leadership_of_a_replica_that_heard_nobody_is_a_start() -> None:
-    """Since its own start the shard had no leader that it knew of."""
+def test_cause_is_start_if_no_leader_was_ever_heard() -> None:
     raft = DrivenRaft(term=7, now=100.0)
     win(raft, 102.0)
     commit(raft, 102.1)
-    assert told(raft) == [Leadership(8, "a", "", 100.0, 102.1, LEADERSHIP_CAUSE_START)]
+    assert own_leaderships(raft) == [Leadership(8, "a", "", 100.0, 102.1, LEADERSHIP_CAUSE_START)]
 
 
 def test_leadership_of_a_single_voter_is_recorded() -> None:
-    """It commits without anybody's answer, as soon as its own disk has the entry."""
+    """A single voter commits as soon as the entry is on its own disk."""
     raft = DrivenRaft(voters="a", now=100.0)
     raft.on_time(102.0)
     raft.write(102.1)
     raft.write(102.2)
-    assert told(raft) == [Leadership(1, "a", "", 100.0, 102.2, LEADERSHIP_CAUSE_START)]
+    assert own_leaderships(raft) == [Leadership(1, "a", "", 100.0, 102.2, LEADERSHIP_CAUSE_START)]
 
 
 @pytest.mark.parametrize("after_the_campaign", [False, True])
-def test_leadership_after_a_failure_names_it(after_the_campaign: bool) -> None:
-    """Whether the detector's word comes before the campaign or within it."""
+def test_cause_is_node_failed_after_the_leaders_node_fails(after_the_campaign: bool) -> None:
+    """The failure detector's report may arrive before or during the campaign."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     if after_the_campaign:
@@ -79,65 +78,61 @@ def test_leadership_after_a_failure_names_it(after_the_campaign: bool) -> None:
         raft.on_node_failed("c", 101.1)
     win(raft, 103.2)
     commit(raft, 103.5)
-    assert told(raft) == [Leadership(2, "a", "c", 101.0, 103.5, LEADERSHIP_CAUSE_NODE_FAILED)]
+    assert own_leaderships(raft) == [Leadership(2, "a", "c", 101.0, 103.5, LEADERSHIP_CAUSE_NODE_FAILED)]
 
 
-def test_leadership_after_a_failure_of_somebody_else_is_a_time_out() -> None:
-    """Only the leader's own node is a cause."""
+def test_cause_is_timeout_if_another_node_failed() -> None:
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     raft.on_node_failed("b", 101.1)
     win(raft, 103.0)
     commit(raft, 103.5)
-    assert told(raft)[0].cause == LEADERSHIP_CAUSE_TIMEOUT
+    assert own_leaderships(raft)[0].cause == LEADERSHIP_CAUSE_TIMEOUT
 
 
-def test_leadership_after_a_failure_that_was_none_forgets_it() -> None:
-    """The leader was heard again before it went silent for good."""
+def test_cause_is_timeout_if_the_failed_leader_was_heard_again() -> None:
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     raft.on_node_failed("c", 101.5)
     raft.heartbeat("c", 1, now=101.6)
     win(raft, 104.0)
     commit(raft, 104.5)
-    assert told(raft) == [Leadership(2, "a", "c", 101.6, 104.5, LEADERSHIP_CAUSE_TIMEOUT)]
+    assert own_leaderships(raft) == [Leadership(2, "a", "c", 101.6, 104.5, LEADERSHIP_CAUSE_TIMEOUT)]
 
 
-def test_leadership_handed_over_is_counted_from_that_word() -> None:
-    """`TimeoutNow` is the old leader's last word."""
+def test_leaderless_time_of_a_transfer_starts_at_timeout_now() -> None:
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=1), 101.2)
     raft.write(101.2)
     raft.voted("b", 2, now=101.3)
     commit(raft, 101.4)
-    assert told(raft) == [Leadership(2, "a", "c", 101.2, 101.4, LEADERSHIP_CAUSE_TRANSFER)]
+    assert own_leaderships(raft) == [Leadership(2, "a", "c", 101.2, 101.4, LEADERSHIP_CAUSE_TRANSFER)]
 
 
-def test_leadership_after_a_handing_over_that_failed_is_no_transfer() -> None:
-    """Its election was lost; the next one it called by itself."""
+def test_cause_is_timeout_after_a_failed_transfer() -> None:
+    """The target loses the transfer's election, and wins the next one after its own timeout."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=1), 101.2)
     raft.write(101.2)
     win(raft, 104.0)
     commit(raft, 104.5)
-    assert told(raft) == [Leadership(3, "a", "c", 101.2, 104.5, LEADERSHIP_CAUSE_TIMEOUT)]
+    assert own_leaderships(raft) == [Leadership(3, "a", "c", 101.2, 104.5, LEADERSHIP_CAUSE_TIMEOUT)]
 
 
-def test_leadership_after_another_candidates_election_counts_from_the_old_leader() -> None:
-    """It voted for b, which never led: what it knows of c is not forgotten with c's term."""
+def test_previous_leader_is_remembered_across_a_failed_election() -> None:
+    """The replica votes for b, which never leads, so c remains the previous leader."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     raft.on_node_failed("c", 101.5)
     assert raft.ask_vote("b", 2, now=103.0).granted
     win(raft, 106.0)
     commit(raft, 106.5)
-    assert told(raft) == [Leadership(3, "a", "c", 101.0, 106.5, LEADERSHIP_CAUSE_NODE_FAILED)]
+    assert own_leaderships(raft) == [Leadership(3, "a", "c", 101.0, 106.5, LEADERSHIP_CAUSE_NODE_FAILED)]
 
 
-def test_leadership_regained_after_a_lost_majority_counts_from_the_last_majority() -> None:
-    """It led itself; the shard had no leader since its last round that a majority answered."""
+def test_reelected_leader_counts_leaderless_time_from_its_last_quorum() -> None:
     raft = led(now=100.0)
     commit(raft, 100.1)
     raft.ack("b", 1, sent_at=105.0, now=105.01)
@@ -145,11 +140,11 @@ def test_leadership_regained_after_a_lost_majority_counts_from_the_last_majority
     assert raft.role is Role.FOLLOWER
     win(raft, 110.0)
     commit(raft, 110.2)
-    assert told(raft)[1:] == [Leadership(2, "a", "a", 105.0, 110.2, LEADERSHIP_CAUSE_TIMEOUT)]
+    assert own_leaderships(raft)[1:] == [Leadership(2, "a", "a", 105.0, 110.2, LEADERSHIP_CAUSE_TIMEOUT)]
 
 
-def test_leadership_that_never_served_is_none() -> None:
-    """A leader that lost its majority before its first commit has not ended the time without one."""
+def test_leadership_without_a_commit_is_not_recorded() -> None:
+    """A leader that loses its majority before its first commit does not end the leaderless period."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("c", 1, now=101.0)
     win(raft, 103.0)
@@ -157,11 +152,11 @@ def test_leadership_that_never_served_is_none() -> None:
     assert raft.role is Role.FOLLOWER
     win(raft, 108.0)
     commit(raft, 108.5)
-    assert told(raft) == [Leadership(3, "a", "c", 101.0, 108.5, LEADERSHIP_CAUSE_TIMEOUT)]
+    assert own_leaderships(raft) == [Leadership(3, "a", "c", 101.0, 108.5, LEADERSHIP_CAUSE_TIMEOUT)]
 
 
-def test_leader_heard_is_told_once_a_term_by_who_follows_it() -> None:
-    """Also after a doubt: a follower that asked around, and hears it again, has no new leader."""
+def test_follower_records_each_leader_once_per_term() -> None:
+    """A follower that starts a pre-vote and then hears the same leader again records nothing new."""
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("b", 1, now=101.0)
     raft.heartbeat("b", 1, now=101.2)
@@ -175,8 +170,7 @@ def test_leader_heard_is_told_once_a_term_by_who_follows_it() -> None:
     ]
 
 
-def test_leader_heard_after_a_failure_is_told_with_it() -> None:
-    """As the new leader itself would tell it."""
+def test_follower_records_node_failure_as_the_cause() -> None:
     raft = DrivenRaft(now=100.0)
     raft.heartbeat("b", 1, now=101.0)
     raft.on_node_failed("b", 101.1)
@@ -185,8 +179,8 @@ def test_leader_heard_after_a_failure_is_told_with_it() -> None:
     assert raft.out_leaderships[1:] == [Leadership(2, "c", "b", 101.0, 103.1, LEADERSHIP_CAUSE_NODE_FAILED)]
 
 
-def test_leader_heard_after_a_transfer_is_told_as_one_by_voters_and_by_who_led() -> None:
-    """The question for the vote says that the old leader wanted it: that was its last word."""
+def test_voters_and_the_old_leader_record_a_transfer_as_the_cause() -> None:
+    """The vote request carries the transfer flag, and counts as the last contact with the old leader."""
     voter = DrivenRaft(now=100.0)
     voter.heartbeat("b", 1, now=101.0)
     assert voter.ask_vote("c", 2, now=101.2, transfer=True).granted
@@ -199,8 +193,8 @@ def test_leader_heard_after_a_transfer_is_told_as_one_by_voters_and_by_who_led()
     assert old.out_leaderships[1:] == [Leadership(2, "c", "a", 101.2, 101.3, LEADERSHIP_CAUSE_TRANSFER)]
 
 
-def test_without_leader_says_since_when_and_who_led() -> None:
-    """From the failure on, through the campaign, until it could serve itself; and nothing while somebody leads."""
+def test_without_leader_returns_the_last_leader_and_the_last_contact() -> None:
+    """The shard is leaderless from the failure until the new leader's first commit."""
     raft = DrivenRaft(now=100.0)
     assert without_leader(raft.core) == ("", 100.0)
     raft.heartbeat("c", 1, now=101.0)

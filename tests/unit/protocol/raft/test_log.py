@@ -1,4 +1,4 @@
-"""The log in memory: what is there, what is stable, what is cut."""
+"""Tests of the in-memory Raft log: appends, durability, truncation, compaction and conflict hints."""
 
 from __future__ import annotations
 
@@ -12,25 +12,22 @@ from kvnode.types import Entry
 
 
 def entries(*terms: int, first: int = 1) -> list[Entry]:
-    """Entries with these terms, from index `first` on."""
+    """Return entries with these terms, starting at index `first`."""
     return [Entry(first + i, term, 1, b"%d" % term) for i, term in enumerate(terms)]
 
 
-def test_log_recovered_with_entries_is_stable() -> None:
-    """What a log begins with came from the disk."""
+def test_recovered_entries_are_stable() -> None:
     log = RaftLog(3, 1, entries(1, 2, first=4))
     assert (log.first_index, log.last_index, log.last_term, log.stable) == (4, 5, 2, 5)
     assert [log.term(index) for index in (2, 3, 4, 5, 6)] == [None, 1, 1, 2, None]
 
 
-def test_log_append_with_a_gap_breaks_the_invariant() -> None:
-    """Indexes are contiguous."""
+def test_append_with_a_gap_violates_an_invariant() -> None:
     with pytest.raises(InvariantViolated):
         RaftLog(0, 0, entries(1)).append(entries(1, first=3))
 
 
-def test_log_appended_entries_become_stable_only_by_the_disk() -> None:
-    """An entry counts when it is on disk, and only that very entry."""
+def test_entries_become_stable_only_when_their_index_and_term_are_durable() -> None:
     log = RaftLog()
     log.append(entries(1, 1))
     assert log.stable == 0
@@ -42,8 +39,8 @@ def test_log_appended_entries_become_stable_only_by_the_disk() -> None:
     assert log.stable == 2
 
 
-def test_log_write_of_a_replaced_entry_makes_nothing_stable() -> None:
-    """The disk reports an entry that was truncated meanwhile: its successor is not on disk yet."""
+def test_durable_write_of_a_replaced_entry_makes_nothing_stable() -> None:
+    """The entry was truncated during the write, and its replacement is not on disk yet."""
     log = RaftLog()
     log.append(entries(1, 1))
     log.truncate(2)
@@ -52,15 +49,14 @@ def test_log_write_of_a_replaced_entry_makes_nothing_stable() -> None:
     assert log.stable == 0
 
 
-def test_log_truncation_behind_stable_takes_it_back() -> None:
-    """What is removed is not stable any more."""
+def test_truncation_lowers_the_stable_index() -> None:
     log = RaftLog(0, 0, entries(1, 1, 1))
     log.truncate(2)
     assert (log.last_index, log.stable) == (1, 1)
 
 
-def test_log_compaction_of_stable_entries_keeps_the_last_term() -> None:
-    """The place just before the log is known, so that an append behind it can be checked."""
+def test_compaction_keeps_the_term_of_the_last_compacted_entry() -> None:
+    """The term is needed for the consistency check of an append that follows that entry."""
     log = RaftLog(0, 0, entries(1, 2, 3))
     log.compact(2)
     assert (log.offset, log.offset_term, log.first_index, log.last_index) == (2, 2, 3, 3)
@@ -70,30 +66,28 @@ def test_log_compaction_of_stable_entries_keeps_the_last_term() -> None:
         log.slice(2, 100)
 
 
-def test_log_compaction_of_unstable_entries_breaks_the_invariant() -> None:
-    """The log is cut only behind what is on disk."""
+def test_compacting_unstable_entries_violates_an_invariant() -> None:
     log = RaftLog()
     log.append(entries(1))
     with pytest.raises(InvariantViolated):
         log.compact(1)
 
 
-def test_log_reset_to_its_own_entry_keeps_what_follows() -> None:
-    """A snapshot that the log continues leaves the entries behind it: they may be acknowledged."""
+def test_reset_to_a_matching_entry_keeps_the_later_entries() -> None:
+    """The entries after the snapshot may already have been acknowledged."""
     log = RaftLog(0, 0, entries(1, 1, 2))
     log.reset(2, 1)
     assert (log.offset, log.last_index, log.stable) == (2, 3, 3)
 
 
-def test_log_reset_to_a_foreign_entry_forgets_everything() -> None:
-    """A snapshot that contradicts the log replaces it."""
+def test_reset_to_a_conflicting_entry_discards_the_log() -> None:
     log = RaftLog(0, 0, entries(1, 1, 1))
     log.reset(2, 5)
     assert (log.offset, log.offset_term, log.last_index, log.stable) == (2, 5, 2, 2)
 
 
-def test_log_slice_by_size_has_at_least_one_entry() -> None:
-    """A large entry goes alone; it never blocks."""
+def test_slice_returns_at_least_one_entry() -> None:
+    """An entry above the size limit must not block replication."""
     log = RaftLog(0, 0, [Entry(i, 1, 1, bytes(100)) for i in range(1, 6)])
     assert [entry.index for entry in log.slice(2, 1)] == [2]
     assert [entry.index for entry in log.slice(2, 250)] == [2, 3]
@@ -103,10 +97,10 @@ def test_log_slice_by_size_has_at_least_one_entry() -> None:
     ("last_index", "last_term", "expected"),
     [(3, 2, True), (4, 2, True), (2, 2, False), (1, 3, True), (9, 1, False)],
 )
-def test_log_compared_for_a_vote_the_later_term_then_the_longer_wins(
+def test_is_up_to_date_compares_last_term_then_length(
     last_index: int, last_term: int, expected: bool
 ) -> None:
-    """Section 3.6.1: later last term first, then length."""
+    """This is the election restriction of section 3.6.1."""
     assert RaftLog(0, 0, entries(1, 1, 2)).is_up_to_date(last_index, last_term) is expected
 
 
@@ -114,10 +108,8 @@ def test_log_compared_for_a_vote_the_later_term_then_the_longer_wins(
     ("index", "limit", "expected"),
     [(6, 9, (6, 5)), (6, 4, (4, 3)), (6, 2, (2, 1)), (6, 0, (0, 0)), (99, 5, (6, 5)), (3, 3, (3, 3))],
 )
-def test_log_conflict_hint_with_a_term_skips_all_later_terms(
-    index: int, limit: int, expected: tuple[int, int]
-) -> None:
-    """Section 3.5: one step over a whole term."""
+def test_conflict_hint_skips_all_later_terms(index: int, limit: int, expected: tuple[int, int]) -> None:
+    """The hint skips whole terms in one step (section 3.5)."""
     assert RaftLog(0, 0, entries(1, 1, 3, 3, 5, 5)).conflict_hint(index, limit) == expected
 
 
@@ -125,12 +117,11 @@ def test_log_conflict_hint_with_a_term_skips_all_later_terms(
     st.lists(st.integers(1, 5), max_size=12).map(sorted),
     st.lists(st.integers(1, 5), max_size=12).map(sorted),
 )
-def test_log_conflict_hints_exchanged_never_pass_the_last_match(mine: list[int], theirs: list[int]) -> None:
-    """Two logs, as Log Matching permits them: the hint of either side is never below the last common entry."""
+def test_conflict_hints_never_fall_below_the_last_common_entry(mine: list[int], theirs: list[int]) -> None:
     common = 0
     while common < min(len(mine), len(theirs)) and mine[common] == theirs[common]:
         common += 1
-    # Behind the first difference nothing is common (Log Matching).
+    # By Log Matching, the logs have nothing in common after their first difference.
     follower = RaftLog(0, 0, entries(*theirs))
     leader = RaftLog(0, 0, entries(*mine))
     previous = leader.last_index
@@ -139,8 +130,7 @@ def test_log_conflict_hints_exchanged_never_pass_the_last_match(mine: list[int],
     assert leader.conflict_hint(hint_index, hint_term)[0] >= common
 
 
-def test_size_behind_an_index_follows_every_change() -> None:
-    """Appends, truncation, compaction and a snapshot keep the running total right."""
+def test_size_bytes_after_tracks_appends_truncation_compaction_and_reset() -> None:
     log = RaftLog(0, 0, [Entry(index, 1, 1, bytes(10**index)) for index in (1, 2, 3)])
     assert [log.size_bytes_after(index) for index in range(5)] == [1110, 1100, 1000, 0, 0]
     log.truncate(3)

@@ -1,4 +1,4 @@
-"""Strong reads: ReadIndex (Ongaro 2014, section 6.4), and the opt-in lease (section 6.4.1)."""
+"""Tests of strong reads by ReadIndex (Ongaro 2014, section 6.4) and by the optional lease (section 6.4.1)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, led, take
 
 
-def test_read_before_the_terms_first_commit_waits_for_it() -> None:
-    """Invariant 3: until then the leader may not know what its predecessor acknowledged."""
+def test_read_waits_for_the_first_commit_of_the_term() -> None:
+    """Until that commit, the leader may not know what its predecessor acknowledged (invariant 3)."""
     raft = led((1, 1), term=1, commit=1)
     leader.on_read(raft.core, "read", 100.0)
     leader.on_round_started(raft.core, 5)
@@ -24,7 +24,7 @@ def test_read_before_the_terms_first_commit_waits_for_it() -> None:
 
 
 def test_read_is_released_by_a_round_that_starts_after_it() -> None:
-    """A round from before proves nothing about now."""
+    """A round that started before the read does not prove that the replica still led when the read arrived."""
     raft = committed_in_term()
     leader.on_round_started(raft.core, 5)
     leader.on_read(raft.core, "read", 100.0)
@@ -39,7 +39,7 @@ def test_read_is_released_by_a_round_that_starts_after_it() -> None:
 
 
 def test_reads_of_one_round_are_released_together_in_order() -> None:
-    """One round for all that wait; a later read waits for the next."""
+    """A read that arrives after the round has started waits for the next round."""
     raft = committed_in_term()
     for token in ("1", "2"):
         leader.on_read(raft.core, token, 100.0)
@@ -54,8 +54,7 @@ def test_reads_of_one_round_are_released_together_in_order() -> None:
     assert [token for token, _ in raft.reads_out()] == ["3"]
 
 
-def test_read_sees_the_commit_index_of_its_arrival() -> None:
-    """Later commits need not be waited for."""
+def test_read_index_is_the_commit_index_at_arrival() -> None:
     raft = committed_in_term()
     leader.on_read(raft.core, "read", 100.0)
     leader.propose(raft.core, [b""], 100.0)
@@ -67,8 +66,7 @@ def test_read_sees_the_commit_index_of_its_arrival() -> None:
     assert raft.reads_out() == [("read", 1)]
 
 
-def test_round_answered_in_another_term_counts_for_nothing() -> None:
-    """Nor does one that was not accepted, or a stranger's."""
+def test_read_ignores_acks_that_are_rejections_stale_or_from_non_members() -> None:
     raft = committed_in_term()
     leader.on_read(raft.core, "read", 100.0)
     leader.on_round_started(raft.core, 1)
@@ -78,8 +76,7 @@ def test_round_answered_in_another_term_counts_for_nothing() -> None:
     assert raft.reads_out() == []
 
 
-def test_round_answered_by_a_minority_releases_nothing() -> None:
-    """Of five, the leader and one more are two."""
+def test_round_acknowledged_by_a_minority_releases_no_read() -> None:
     raft = committed_in_term_of_five()
     leader.on_read(raft.core, "read", 100.0)
     leader.on_round_started(raft.core, 1)
@@ -90,7 +87,7 @@ def test_round_answered_by_a_minority_releases_nothing() -> None:
 
 
 def committed_in_term_of_five() -> DrivenRaft:
-    """A leader of five whose first entry is committed."""
+    """Return a leader of five voters whose first entry is committed."""
     raft = led(voters="abcde")
     raft.write()
     for peer in "bc":
@@ -99,16 +96,15 @@ def committed_in_term_of_five() -> DrivenRaft:
     return raft
 
 
-def test_reads_of_a_deposed_leader_go_elsewhere() -> None:
-    """They are answered, not forgotten."""
+def test_deposed_leader_releases_pending_reads_without_an_index() -> None:
+    """The caller can then retry the reads on the new leader."""
     raft = committed_in_term()
     leader.on_read(raft.core, "read", 100.0)
     raft.heartbeat("b", 2)
     assert (raft.role, raft.reads_out()) == (Role.FOLLOWER, [("read", None)])
 
 
-def test_single_voter_reads_at_once() -> None:
-    """There is nobody else to ask; its first entry must be committed all the same."""
+def test_single_voter_reads_immediately_after_its_first_commit() -> None:
     raft = DrivenRaft(voters="a")
     raft.on_time(raft.deadline)
     raft.write()
@@ -120,18 +116,18 @@ def test_single_voter_reads_at_once() -> None:
     assert raft.reads_out() == [("late", 1)]
 
 
-# ---- the lease ------------------------------------------------------------------------------------------------------
+# ---- the lease ---------------------------------------------------------------------------------------------
 
 
 def lease_holder(**options: Any) -> DrivenRaft:
-    """A leader with a lease from heartbeats sent at 110."""
+    """Return a leader with a lease from heartbeats sent at time 110."""
     raft = committed_in_term(leader_lease=True, **options)
     raft.ack("b", 1, sent_at=110.0, now=110.3)
     return raft
 
 
-def test_lease_counts_from_the_sending_and_ends_before_the_promise() -> None:
-    """0.8 s less the leader's drift; the voter's promise is 0.8 s and more, from the receipt."""
+def test_lease_runs_from_the_send_time_and_expires_before_leader_stickiness() -> None:
+    """The lease lasts 0.8 s minus the drift from sending. Stickiness lasts 0.8 s plus the drift from receipt."""
     raft = lease_holder()
     assert leader.holds_lease(raft.core, 110.791)
     assert not leader.holds_lease(raft.core, 110.793)
@@ -140,23 +136,21 @@ def test_lease_counts_from_the_sending_and_ends_before_the_promise() -> None:
     assert voter.hears_leader(110.807)
 
 
-def test_lease_switched_off_is_never_held() -> None:
-    """It is opt-in."""
+def test_lease_is_disabled_by_default() -> None:
     raft = committed_in_term()
     raft.ack("b", 1, sent_at=110.0, now=110.1)
     assert not leader.holds_lease(raft.core, 110.2)
 
 
-def test_lease_before_the_terms_first_commit_serves_no_read() -> None:
-    """The lease says that nobody else leads, not that this leader knows everything."""
+def test_lease_serves_no_read_before_the_first_commit_of_the_term() -> None:
+    """The lease rules out other leaders, but does not prove that this leader knows the latest commit index."""
     raft = led(leader_lease=True)
     raft.ack("b", 1, sent_at=100.0, now=100.1)
     leader.on_read(raft.core, "read", 100.1)
     assert raft.reads_out() == []
 
 
-def test_lease_needs_a_majority_of_recent_answers() -> None:
-    """Of five, two followers within the time."""
+def test_lease_needs_recent_acks_from_a_majority() -> None:
     raft = led(voters="abcde", leader_lease=True)
     raft.ack("b", 1, sent_at=110.0, now=110.1)
     assert not leader.holds_lease(raft.core, 110.2)
@@ -164,8 +158,10 @@ def test_lease_needs_a_majority_of_recent_answers() -> None:
     assert leader.holds_lease(raft.core, 110.2)
 
 
-def test_lease_is_given_up_with_the_word_to_campaign() -> None:
-    """The word may arrive long after the transfer was given up, and voters do not protect the leader against it."""
+def test_lease_is_forfeited_once_timeout_now_is_sent() -> None:
+    """TimeoutNow may arrive long after the transfer was aborted, and its election overrides leader
+    stickiness.
+    """
     raft = lease_holder()
     assert leader.start_transfer(raft.core, "b", 110.3)
     assert not leader.holds_lease(raft.core, 110.3)
@@ -176,8 +172,7 @@ def test_lease_is_given_up_with_the_word_to_campaign() -> None:
     assert not leader.holds_lease(raft.core, 111.3)
 
 
-def test_lease_is_held_again_after_a_transfer_that_told_nobody() -> None:
-    """No word left, so nobody may campaign upon it."""
+def test_lease_is_held_again_after_a_transfer_that_sent_no_timeout_now() -> None:
     raft = lease_holder()
     assert leader.start_transfer(raft.core, "c", 110.3)
     raft.ack("b", 2, sent_at=111.2, now=111.3)

@@ -1,5 +1,4 @@
-"""From the replicas that a shard has to those that it shall have: it always arrives, and no step makes two majorities that
-know nothing of each other."""
+"""Tests that reconfiguration always reaches its target, and that no step allows two disjoint quorums."""
 
 from __future__ import annotations
 
@@ -18,46 +17,46 @@ GROUPS = st.lists(st.sampled_from(NAMES), min_size=1, max_size=5, unique=True).m
 
 
 @st.composite
-def places(draw: st.DrawFn) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Voters, and others who follow."""
+def placements(draw: st.DrawFn) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Draw a placement: a tuple of voters and a disjoint tuple of learners."""
     voters = draw(GROUPS)
     rest = [name for name in NAMES if name not in voters]
     return voters, tuple(draw(st.lists(st.sampled_from(rest), max_size=2, unique=True))) if rest else ()
 
 
-PLACES = places()
-Place = tuple[tuple[str, ...], tuple[str, ...]]
+PLACEMENTS = placements()
+Placement = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 def path(
-    known: Configuration, goal: Place, serving: Sequence[str], is_close: Callable[[str], bool]
+    known: Configuration, goal: Placement, serving: Sequence[str], is_caught_up: Callable[[str], bool]
 ) -> list[Configuration]:
-    """All configurations until nothing is to be changed, `known` first."""
+    """Return the configurations from `known` to the one at which no further step is possible."""
     taken = [known]
-    while (following := next_configuration(taken[-1], *goal, serving, is_close)) is not None:
+    while (following := next_configuration(taken[-1], *goal, serving, is_caught_up)) is not None:
         taken.append(following)
-        assert len(taken) <= STEPS_MAX, f"it goes round in circles: {taken}"
+        assert len(taken) <= STEPS_MAX, f"reconfiguration does not terminate: {taken}"
     return taken
 
 
-def everybody(_: str) -> bool:
-    """Is close behind."""
+def all_caught_up(_: str) -> bool:
+    """Treat every replica as caught up."""
     return True
 
 
-def groups(names: Sequence[str]) -> Iterator[tuple[str, ...]]:
-    """Each group that can be made of them."""
+def subsets(names: Sequence[str]) -> Iterator[tuple[str, ...]]:
+    """Return every subset of `names`."""
     return chain.from_iterable(combinations(names, size) for size in range(len(names) + 1))
 
 
 def check_steps(taken: Sequence[Configuration]) -> None:
-    """No group that decides by one configuration leaves a group that decides by the next; voters change jointly."""
+    """Check that the quorums of consecutive configurations intersect, and that voters change only jointly."""
     for before, after in pairwise(taken):
-        for yes in groups(NAMES):
+        for yes in subsets(NAMES):
             if before.has_won(dict.fromkeys(yes, True)):
                 others = dict.fromkeys((name for name in NAMES if name not in yes), True)
                 assert not after.has_won(others), (
-                    f"{yes} and {others} decide without each other in {before} and {after}"
+                    f"{yes} and {others} are disjoint quorums of {before} and {after}"
                 )
         if set(before.voters) != set(after.voters):
             assert (before.outgoing, after.outgoing) == ((), before.voters)
@@ -66,55 +65,57 @@ def check_steps(taken: Sequence[Configuration]) -> None:
         assert len(dict.fromkeys(after.replicas)) == len(after.replicas)
 
 
-@given(PLACES, PLACES)
-def test_replicas_of_a_shard_become_any_others_step_by_step(start: Place, goal: Place) -> None:
-    """While the former ones are still asked for data they are kept up to date; afterwards they are let go."""
+@given(PLACEMENTS, PLACEMENTS)
+def test_any_placement_is_reachable_by_safe_steps(start: Placement, goal: Placement) -> None:
+    """Old replicas stay as learners while requests are routed to them, and are removed afterwards."""
     before = Configuration(start[0], (), start[1])
     serving = (*start[0], *start[1])
-    taken = path(before, goal, serving, everybody)
+    taken = path(before, goal, serving, all_caught_up)
     check_steps(taken)
     reached = taken[-1]
-    assert is_reached(reached, *goal, everybody)
+    assert is_reached(reached, *goal, all_caught_up)
     assert set(serving) <= set(reached.replicas)
-    after = path(reached, goal, (*goal[0], *goal[1]), everybody)
+    after = path(reached, goal, (*goal[0], *goal[1]), all_caught_up)
     check_steps(after)
     assert after[-1] == Configuration(goal[0], (), after[-1].learners)
     assert sorted(after[-1].learners) == sorted(goal[1])
 
 
-@given(PLACES, PLACES, PLACES, st.integers(0, STEPS_MAX))
-def test_replicas_that_shall_be_others_meanwhile_become_those(
-    start: Place, goal: Place, other: Place, steps: int
+@given(PLACEMENTS, PLACEMENTS, PLACEMENTS, st.integers(0, STEPS_MAX))
+def test_target_can_change_during_a_reconfiguration(
+    start: Placement, goal: Placement, other: Placement, steps: int
 ) -> None:
-    """What has begun is ended first."""
+    """A joint configuration that has been entered is completed first."""
     serving = (*start[0], *start[1])
-    begun = path(Configuration(start[0], (), start[1]), goal, serving, everybody)[: steps + 1]
-    taken = path(begun[-1], other, serving, everybody)
+    begun = path(Configuration(start[0], (), start[1]), goal, serving, all_caught_up)[: steps + 1]
+    taken = path(begun[-1], other, serving, all_caught_up)
     check_steps([*begun, *taken[1:]])
-    assert is_reached(taken[-1], *other, everybody)
+    assert is_reached(taken[-1], *other, all_caught_up)
 
 
-@given(PLACES, PLACES, GROUPS)
-def test_newcomer_that_never_starts_blocks_nobody(start: Place, goal: Place, lost: tuple[str, ...]) -> None:
-    """It learns, and no vote waits for it."""
-    newcomers = [name for name in goal[0] if name not in start[0]]
+@given(PLACEMENTS, PLACEMENTS, GROUPS)
+def test_new_replica_that_never_catches_up_stays_a_learner(
+    start: Placement, goal: Placement, lost: tuple[str, ...]
+) -> None:
+    """The voters stay the same, so the missing replica blocks no quorum."""
+    new_voters = [name for name in goal[0] if name not in start[0]]
     taken = path(
         Configuration(start[0], (), start[1]), goal, (*start[0], *start[1]), lambda name: name not in lost
     )
-    if any(name in lost for name in newcomers):
-        assert all((one.voters, one.outgoing) == (start[0], ()) for one in taken)
-        assert not is_reached(taken[-1], *goal, everybody)
-        assert set(newcomers) <= set(taken[-1].learners)
+    if any(name in lost for name in new_voters):
+        assert all((step.voters, step.outgoing) == (start[0], ()) for step in taken)
+        assert not is_reached(taken[-1], *goal, all_caught_up)
+        assert set(new_voters) <= set(taken[-1].learners)
 
 
-def test_replica_that_takes_the_place_of_another_does_it_in_four_steps() -> None:
-    """As the module tells it."""
+def test_replacing_a_replica_takes_four_steps() -> None:
+    """This is the example in the docstring of `kvnode.protocol.raft.reconfiguration`."""
     three = Configuration(("n1", "n2", "n3"))
     goal = (("n1", "n2", "n4"), ())
-    moving = path(three, goal, three.voters, everybody)
+    moving = path(three, goal, three.voters, all_caught_up)
     assert moving[1:] == [
         Configuration(("n1", "n2", "n3"), (), ("n4",)),
         Configuration(("n1", "n2", "n4"), ("n1", "n2", "n3")),
         Configuration(("n1", "n2", "n4"), (), ("n3",)),
     ]
-    assert path(moving[-1], goal, goal[0], everybody)[1:] == [Configuration(("n1", "n2", "n4"))]
+    assert path(moving[-1], goal, goal[0], all_caught_up)[1:] == [Configuration(("n1", "n2", "n4"))]

@@ -1,4 +1,4 @@
-"""Replication: what a follower takes, what a leader commits, how it feeds followers (Ongaro 2014, sections 3.5, 3.6, 5)."""
+"""Tests of Raft log replication, commitment and snapshots (Ongaro 2014, sections 3.5 and 3.6, and chapter 5)."""
 
 from __future__ import annotations
 
@@ -12,28 +12,30 @@ from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, led, take
 
-# ---- the follower ---------------------------------------------------------------------------------------------------
+# ---- the follower ------------------------------------------------------------------------------------------
 
 
-def test_append_of_an_older_term_is_refused_and_says_nothing_about_the_log() -> None:
-    """Its sender may lead again in the term that answers: a place in the answer would send it back for nothing."""
+def test_follower_rejects_append_from_older_term_without_an_index() -> None:
+    """The sender may be the leader of the response's term by then, and an index would make it back up
+    needlessly.
+    """
     raft = DrivenRaft((1, 1), term=3)
-    answer = raft.append("b", 2, (1, 1), (2,))
-    assert (answer.success, answer.term, answer.index) == (False, 3, 0)
+    response = raft.append("b", 2, (1, 1), (2,))
+    assert (response.success, response.term, response.index) == (False, 3, 0)
     assert (raft.log_terms(), raft.leader) == ([1, 1], "")
 
 
-def test_append_that_matches_is_taken_and_counts_on_disk_only() -> None:
-    """Applied is only what is committed and on this node's disk (invariant 2)."""
+def test_follower_applies_appended_entries_only_once_durable() -> None:
+    """An entry is applied only if it is both committed and on this node's disk (invariant 2)."""
     raft = DrivenRaft((1,), term=1)
-    answer = raft.append("b", 1, (1, 1), (1, 1), commit=3)
-    assert (answer.success, answer.index, raft.commit, raft.applicable) == (True, 3, 3, 1)
+    response = raft.append("b", 1, (1, 1), (1, 1), commit=3)
+    assert (response.success, response.index, raft.commit, raft.applicable) == (True, 3, 3, 1)
     raft.write()
     assert raft.applicable == 3
 
 
-def test_append_with_a_later_commit_commits_only_what_it_covers() -> None:
-    """Rule 5 of figure 3.1: what lies behind the append may still contradict the leader's log."""
+def test_follower_commits_only_up_to_the_end_of_the_append() -> None:
+    """Entries after the append may still conflict with the leader's log (figure 3.1, rule 5)."""
     raft = DrivenRaft((1, 1, 1), term=2)
     raft.append("b", 2, (1, 1), (), commit=3)
     assert raft.commit == 1
@@ -48,51 +50,67 @@ def test_append_with_a_later_commit_commits_only_what_it_covers() -> None:
         ((), (4, 2), (0, 0)),
     ],
 )
-def test_append_that_does_not_match_is_answered_with_a_hint(
+def test_mismatched_append_is_rejected_with_a_conflict_hint(
     terms: tuple[int, ...], previous: tuple[int, int], hint: tuple[int, int]
 ) -> None:
-    """The largest place that may match: whole terms are skipped."""
+    """The hint is the highest index that may match, so whole terms are skipped."""
     raft = DrivenRaft(terms, term=3)
-    answer = raft.append("b", 3, previous, (3,))
-    assert (answer.success, answer.index, (answer.hint_index, answer.hint_term)) == (False, previous[0], hint)
+    response = raft.append("b", 3, previous, (3,))
+    assert (response.success, response.index, (response.hint_index, response.hint_term)) == (
+        False,
+        previous[0],
+        hint,
+    )
     assert raft.log_terms() == list(terms)
 
 
-def test_append_that_contradicts_replaces_what_follows() -> None:
-    """Rule 3: an entry with another term goes, with everything behind it; what was written again is not stable yet."""
+def test_conflicting_append_replaces_the_log_suffix() -> None:
+    """The conflicting entry and all later ones are removed (figure 3.1, rule 3).
+
+    The new ones are not yet stable.
+    """
     raft = DrivenRaft((1, 2, 2, 2), term=2)
     raft.append("b", 3, (1, 1), (3, 3))
     assert (raft.log_terms(), raft.log.stable) == ([1, 3, 3], 1)
     assert [entry.index for entry in raft.entries_due()] == [2, 3]
 
 
-def test_append_repeated_late_and_shorter_removes_nothing() -> None:
-    """Invariant 9: only a contradiction truncates; a late duplicate is older, not contradicting."""
+def test_late_duplicate_append_truncates_nothing() -> None:
+    """Only a conflict truncates the log, and a shorter duplicate is not a conflict (invariant 9)."""
     raft = DrivenRaft((1,), term=1)
     raft.append("b", 1, (1, 1), (1, 1, 1))
     raft.entries_due()
-    answer = raft.append("b", 1, (1, 1), (1,))
-    assert (answer.success, answer.index, raft.log_terms(), raft.entries_due()) == (True, 2, [1, 1, 1, 1], [])
+    response = raft.append("b", 1, (1, 1), (1,))
+    assert (response.success, response.index, raft.log_terms(), raft.entries_due()) == (
+        True,
+        2,
+        [1, 1, 1, 1],
+        [],
+    )
 
 
-def test_append_that_contradicts_a_committed_entry_halts_the_node() -> None:
-    """It cannot happen; if it does, memory and disk no longer say what the cluster agreed on."""
+def test_append_that_conflicts_with_a_committed_entry_violates_an_invariant() -> None:
     raft = DrivenRaft((1, 1), term=1, commit=2)
     with pytest.raises(InvariantViolated):
         raft.append("b", 2, (1, 1), (2,))
 
 
-def test_append_that_begins_before_the_cut_matches_by_completeness() -> None:
-    """What is cut is applied, and every later leader has it."""
+def test_append_that_starts_in_the_compacted_prefix_matches() -> None:
+    """Compacted entries are committed, so by Leader Completeness every later leader has them."""
     raft = DrivenRaft((2, 2), term=2, offset=5, commit=5)
-    answer = raft.append("b", 2, (3, 2), (2, 2, 2, 2, 2))
-    assert (answer.success, answer.index, raft.log.last_index, raft.log_terms()) == (True, 8, 8, [2, 2, 2])
-    answer = raft.append("b", 2, (1, 2), (2,))
-    assert (answer.success, answer.index) == (True, 5)
+    response = raft.append("b", 2, (3, 2), (2, 2, 2, 2, 2))
+    assert (response.success, response.index, raft.log.last_index, raft.log_terms()) == (
+        True,
+        8,
+        8,
+        [2, 2, 2],
+    )
+    response = raft.append("b", 2, (1, 2), (2,))
+    assert (response.success, response.index) == (True, 5)
 
 
-def test_two_leaders_of_one_term_halt_the_node() -> None:
-    """Election safety, seen from a follower and from a leader."""
+def test_two_leaders_in_one_term_violate_an_invariant() -> None:
+    """Both a follower and a leader check Election Safety."""
     raft = DrivenRaft(term=1)
     raft.append("b", 1, (0, 0))
     with pytest.raises(InvariantViolated):
@@ -101,8 +119,8 @@ def test_two_leaders_of_one_term_halt_the_node() -> None:
         led().append("b", 1, (0, 0))
 
 
-def test_heartbeat_is_followed_in_a_durable_term_only() -> None:
-    """An acknowledgement is an answer, too: the term must be on disk before it counts for a read (invariant 1)."""
+def test_heartbeat_is_accepted_only_once_its_term_is_durable() -> None:
+    """The acknowledgement can confirm a read, so the term must be on disk first (invariant 1)."""
     raft = DrivenRaft(term=1)
     assert not raft.heartbeat("b", 2)
     raft.write()
@@ -111,30 +129,29 @@ def test_heartbeat_is_followed_in_a_durable_term_only() -> None:
     assert raft.leader == "b"
 
 
-def test_heartbeat_commits_no_further_than_the_known_match() -> None:
-    """Behind the match the follower's log may be another one."""
+def test_heartbeat_commits_only_up_to_the_match_index() -> None:
+    """After the match index, the follower's log may differ from the leader's."""
     raft = DrivenRaft((1, 1, 1), term=1)
     raft.heartbeat("b", 1, commit=3, match=2)
     assert raft.commit == 2
 
 
-def test_commit_index_remembered_from_disk_stays_within_the_log() -> None:
-    """It is a hint: never behind the cut, never beyond the last entry."""
+def test_recovered_commit_index_is_clamped_to_the_log() -> None:
     assert DrivenRaft((1, 1), term=1, commit=9).commit == 2
     assert DrivenRaft((1,), term=1, offset=5).commit == 5
 
 
-# ---- the leader -----------------------------------------------------------------------------------------------------
+# ---- the leader --------------------------------------------------------------------------------------------
 
 
-def test_leader_begins_with_an_entry_of_its_own() -> None:
-    """Section 3.6.2: it commits what earlier terms left."""
+def test_new_leader_appends_an_entry_of_its_own_term() -> None:
+    """Committing this entry also commits the entries of earlier terms (section 3.6.2)."""
     raft = led((1, 1), term=1)
     assert (raft.term, raft.log_terms(), raft.term_start_index, raft.commit) == (2, [1, 1, 2], 3, 0)
 
 
-def test_leader_counts_its_own_copy_only_once_it_is_on_disk() -> None:
-    """Invariant 2: one follower and an unsynced leader are no majority of three."""
+def test_leader_counts_its_own_entry_only_once_durable() -> None:
+    """One follower and a leader that has not synced are not a majority of three (invariant 2)."""
     raft = led()
     take(raft, "b")
     raft.result("b", 1)
@@ -143,8 +160,7 @@ def test_leader_counts_its_own_copy_only_once_it_is_on_disk() -> None:
     assert raft.commit == 1
 
 
-def test_leader_without_its_own_disk_commits_by_the_others_and_applies_later() -> None:
-    """Two followers are a majority; this node applies what its own disk has."""
+def test_leader_commits_through_followers_but_applies_only_durable_entries() -> None:
     raft = led()
     for peer in "bc":
         take(raft, peer)
@@ -153,7 +169,7 @@ def test_leader_without_its_own_disk_commits_by_the_others_and_applies_later() -
 
 
 def test_entry_of_an_older_term_on_a_majority_is_not_committed() -> None:
-    """Figure 3.7: only the own term's entry commits it."""
+    """An older entry is committed only through an entry of the leader's own term (figure 3.7)."""
     raft = led((1, 1), term=1)
     raft.write()
     take(raft, "b")
@@ -164,8 +180,7 @@ def test_entry_of_an_older_term_on_a_majority_is_not_committed() -> None:
 
 
 @pytest.mark.parametrize("acked", [(5,), (5, 5), (0, 5)])
-def test_commit_of_five_needs_three_copies(acked: tuple[int, ...]) -> None:
-    """The leader's and two more."""
+def test_commit_with_five_voters_needs_three_replicas(acked: tuple[int, ...]) -> None:
     raft = led(voters="abcde")
     leader.propose(raft.core, [b""] * 4, 100.0)
     raft.write()
@@ -176,8 +191,7 @@ def test_commit_of_five_needs_three_copies(acked: tuple[int, ...]) -> None:
     assert raft.commit == (5 if acked == (5, 5) else 0)
 
 
-def test_answers_of_another_term_or_a_stranger_count_for_nothing() -> None:
-    """Late answers to the leader of an earlier term."""
+def test_leader_ignores_append_results_from_older_terms_and_non_members() -> None:
     raft = led(term=3)
     raft.write()
     raft.on_append_result("b", replication_pb2.ShardAppendResult(term=3, success=True, index=1), 100.0)
@@ -185,15 +199,15 @@ def test_answers_of_another_term_or_a_stranger_count_for_nothing() -> None:
     assert raft.commit == 0
 
 
-def test_answer_of_a_later_term_deposes_the_leader() -> None:
-    """Figure 3.1, all servers."""
+def test_append_result_with_a_higher_term_deposes_the_leader() -> None:
+    """This is the rule for all servers in figure 3.1."""
     raft = led()
     raft.on_append_result("b", replication_pb2.ShardAppendResult(term=9), 100.0)
     assert (raft.role, raft.term, raft.progress) == (Role.FOLLOWER, 9, {})
 
 
-def test_refused_probe_goes_back_by_the_hint_and_is_not_confused_by_older_answers() -> None:
-    """A rejection answers the probe with that very place."""
+def test_rejected_probe_backs_up_by_the_hint_and_ignores_stale_rejections() -> None:
+    """A rejection belongs to the current probe only if it carries that probe's previous index."""
     raft = led((1, 1, 1, 3, 3), term=3)
     append = take(raft, "b")
     assert append is not None
@@ -207,8 +221,7 @@ def test_refused_probe_goes_back_by_the_hint_and_is_not_confused_by_older_answer
     assert (append.previous_index, [e.term for e in append.entries]) == (3, [3, 3, 4])
 
 
-def test_probe_sends_one_append_until_it_is_answered() -> None:
-    """PROBE: one at a time, and again after a while."""
+def test_probe_mode_sends_one_append_until_a_response_or_timeout() -> None:
     raft = led()
     assert take(raft, "b") is not None
     assert take(raft, "b") is None
@@ -217,8 +230,7 @@ def test_probe_sends_one_append_until_it_is_answered() -> None:
     assert take(raft, "b", 100.6) is not None
 
 
-def test_replicate_pipelines_without_waiting_for_answers() -> None:
-    """REPLICATE: each append continues the one before."""
+def test_replicate_mode_pipelines_appends() -> None:
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
     first = take(raft, "b")
@@ -229,8 +241,7 @@ def test_replicate_pipelines_without_waiting_for_answers() -> None:
     assert (first.previous_index, second.previous_index) == (1, 2)
 
 
-def test_replicate_stops_so_many_entries_ahead() -> None:
-    """A follower that does not answer bounds what is on its way."""
+def test_replicate_mode_limits_the_entries_in_flight() -> None:
     raft = committed_in_term(append_ahead_entries_max=2, append_size_bytes_max=1)
     leader.propose(raft.core, [b"x"] * 9, 100.0)
     sent = [append for _ in range(9) if (append := take(raft, "b")) is not None and append.entries]
@@ -239,8 +250,8 @@ def test_replicate_stops_so_many_entries_ahead() -> None:
     assert (take(raft, "b") or sent[0]).entries
 
 
-def test_broken_connection_probes_again_from_the_match() -> None:
-    """What was on its way may be lost."""
+def test_failed_append_restarts_probing_from_the_match_index() -> None:
+    """The appends in flight may have been lost."""
     raft = committed_in_term()
     leader.propose(raft.core, [b"1", b"2"], 100.0)
     take(raft, "b")
@@ -251,8 +262,8 @@ def test_broken_connection_probes_again_from_the_match() -> None:
 
 
 @pytest.mark.parametrize("how", ["broken", "full"])
-def test_follower_that_was_only_down_is_not_sent_a_snapshot(how: str) -> None:
-    """A new leader knows no match yet: it asks again where it was, and does not fall back to the beginning that is cut."""
+def test_failed_probe_does_not_trigger_a_snapshot(how: str) -> None:
+    """A new leader's match index is 0, so falling back to it would reach the compacted prefix needlessly."""
     raft = led((1, 1, 1), term=1, commit=3)
     raft.log.compact(2)
     assert take(raft, "c") is not None
@@ -264,8 +275,8 @@ def test_follower_that_was_only_down_is_not_sent_a_snapshot(how: str) -> None:
     assert (raft.progress["c"].mode, raft.out_snapshot_to) == (Mode.PROBE, [])
 
 
-def test_follower_whose_next_entry_is_cut_gets_a_snapshot() -> None:
-    """Chapter 5; one at a time, and appends only when it is done."""
+def test_follower_whose_next_entry_is_compacted_gets_a_snapshot() -> None:
+    """Only one snapshot is in flight at a time, and appends resume after it succeeds (chapter 5)."""
     raft = led((1, 1, 1), term=1, commit=3)
     raft.write()
     raft.log.compact(3)
@@ -284,8 +295,8 @@ def test_follower_whose_next_entry_is_cut_gets_a_snapshot() -> None:
     assert (append.previous_index, raft.progress["b"].match) == (3, 3)
 
 
-def test_appends_on_their_way_may_make_a_snapshot_unnecessary() -> None:
-    """The follower caught up meanwhile: it is fed by appends again, and the snapshot's end changes nothing."""
+def test_appends_in_flight_can_make_a_snapshot_unnecessary() -> None:
+    """The follower catches up and returns to REPLICATE, and the snapshot's later failure changes nothing."""
     raft = led((1, 1, 1), term=1, commit=3)
     raft.write()
     raft.log.compact(3)
@@ -299,8 +310,8 @@ def test_appends_on_their_way_may_make_a_snapshot_unnecessary() -> None:
     assert raft.progress["b"].mode is Mode.REPLICATE
 
 
-def test_snapshot_installed_replaces_a_foreign_log_and_continues_its_own() -> None:
-    """The log stays where it continues the snapshot. Who votes is what the snapshot says."""
+def test_installed_snapshot_keeps_a_matching_log_and_replaces_a_conflicting_one() -> None:
+    """The snapshot also determines the configuration."""
     raft = DrivenRaft((1, 1, 1), term=2)
     raft.on_snapshot_installed(2, 1, raft.configuration)
     assert (raft.commit, raft.log.last_index, raft.entries_due()) == (2, 3, [])
@@ -310,19 +321,18 @@ def test_snapshot_installed_replaces_a_foreign_log_and_continues_its_own() -> No
     assert raft.voters == ("a", "b", "d")
 
 
-def test_snapshot_of_a_deposed_leader_is_refused() -> None:
-    """A later term is known."""
+def test_snapshot_from_an_older_term_is_rejected() -> None:
     raft = DrivenRaft(term=4)
     assert not raft.on_snapshot_offered("b", 3, 100.0)
     assert raft.on_snapshot_offered("b", 4, 100.0)
     assert raft.leader == "b"
 
 
-# ---- doubts and handing over ----------------------------------------------------------------------------------------
+# ---- check-quorum and leadership transfer ------------------------------------------------------------------
 
 
-def test_leader_that_no_majority_answers_steps_down() -> None:
-    """Check-quorum: it may be alone with clients that believe in it."""
+def test_leader_steps_down_without_acks_from_a_majority() -> None:
+    """The leader may be partitioned together with clients that still send it requests (check-quorum)."""
     raft = committed_in_term()
     leader.on_read(raft.core, "read", 100.0)
     raft.ack("b", 1, sent_at=101.0, now=101.1)
@@ -332,8 +342,8 @@ def test_leader_that_no_majority_answers_steps_down() -> None:
     assert (raft.role, raft.term, raft.leader, raft.reads_out()) == (Role.FOLLOWER, 1, "", [("read", None)])
 
 
-def test_answers_that_do_not_accept_do_not_keep_a_leader() -> None:
-    """A follower whose term is not on disk yet, or who follows another, is not support."""
+def test_rejected_or_stale_acks_do_not_satisfy_check_quorum() -> None:
+    """A follower rejects a heartbeat if its term is not yet durable or if it follows another leader."""
     raft = committed_in_term()
     raft.ack("b", 1, sent_at=101.5, now=101.5, accepted=False)
     raft.ack("b", 1, sent_at=101.5, now=101.5, term=0)
@@ -341,22 +351,22 @@ def test_answers_that_do_not_accept_do_not_keep_a_leader() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_leader_whose_disk_hangs_steps_down() -> None:
-    """A leader whose disk hangs steps down (invariant 6)."""
+def test_leader_with_a_stalled_disk_steps_down() -> None:
+    """This is required by invariant 6."""
     raft = committed_in_term()
     raft.on_disk_stalled(True, 100.5)
     assert (raft.role, raft.leader) == (Role.FOLLOWER, "")
 
 
-def test_leader_whose_disk_is_full_goes_on_leading() -> None:
-    """Reads need no disk; it hands over where it can."""
+def test_leader_with_a_full_disk_keeps_leading() -> None:
+    """The leader can still serve reads, which need no disk space."""
     raft = committed_in_term()
     raft.on_disk_full(True)
     assert raft.role is Role.LEADER
 
 
-def test_transfer_tells_the_successor_only_when_it_has_everything() -> None:
-    """Section 3.10, steps 1 to 3."""
+def test_transfer_sends_timeout_now_only_once_the_target_has_every_entry() -> None:
+    """These are steps 1 to 3 of section 3.10."""
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
@@ -368,8 +378,7 @@ def test_transfer_tells_the_successor_only_when_it_has_everything() -> None:
     assert raft.sent() == []
 
 
-def test_transfer_that_fails_ends_after_a_while() -> None:
-    """The leader takes proposals again."""
+def test_stalled_transfer_times_out() -> None:
     raft = committed_in_term()
     assert leader.start_transfer(raft.core, "c", 100.0)
     assert not leader.start_transfer(raft.core, "b", 100.0)
@@ -379,22 +388,21 @@ def test_transfer_that_fails_ends_after_a_while() -> None:
     assert not leader.start_transfer(raft.core, "z", 100.8)
 
 
-def test_rebalancing_hands_over_to_a_preferred_leader_that_stays_well() -> None:
-    """By transfer, never by force; the time it must be well begins anew after each doubt."""
+def test_leadership_moves_to_the_preferred_leader_once_it_stays_healthy() -> None:
+    """The waiting period restarts whenever the preferred leader is unhealthy."""
     raft = led(voters="cab", me="a")
     raft.write()
     take(raft, "c")
     raft.result("c", 1)
-    for now, well in ((100.0, True), (104.0, True), (104.5, False), (105.5, True), (110.0, True)):
-        leader.maybe_rebalance(raft.core, well, now)
+    for now, healthy in ((100.0, True), (104.0, True), (104.5, False), (105.5, True), (110.0, True)):
+        leader.maybe_rebalance(raft.core, healthy, now)
         assert raft.transfer is None
     leader.maybe_rebalance(raft.core, True, 110.6)
     assert raft.transfer is not None
     assert raft.transfer.to == "c"
 
 
-def test_most_advanced_follower_among_the_healthy_succeeds() -> None:
-    """The longest log; who is not healthy is not asked."""
+def test_most_advanced_follower_is_the_candidate_with_the_longest_log() -> None:
     raft = committed_in_term()
     raft.progress["c"].match = 9
     assert leader.most_advanced_follower(raft.core, ["b", "c"]) == "c"

@@ -1,4 +1,4 @@
-"""What no correct leader says, and what one may say."""
+"""Tests that Raft validation rejects messages that no correct leader sends, and accepts all others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuratio
 from tests.support.raft_messages import DATA, append, follower
 
 CONFIGURE = replication_pb2.Command(configure=Configuration(("n1", "n2")).to_command()).SerializeToString()
-NOBODY = replication_pb2.Command(configure=Configuration(()).to_command()).SerializeToString()
+NO_VOTERS = replication_pb2.Command(configure=Configuration(()).to_command()).SerializeToString()
 
 
 @pytest.mark.parametrize(
@@ -25,8 +25,8 @@ NOBODY = replication_pb2.Command(configure=Configuration(()).to_command()).Seria
         append((3, 2), 3, kind=ENTRY_CONFIGURATION, data=CONFIGURE),
     ],
 )
-def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend) -> None:
-    """Also one that this log does not reach, and one that contradicts what is not committed."""
+def test_valid_append_is_accepted(one: replication_pb2.ShardAppend) -> None:
+    """An append is valid even if it starts beyond the end of the log or conflicts with uncommitted entries."""
     raft = follower(commit=0 if one.term == 9 else 2)
     assert validation.validate_append(raft, one) is None
 
@@ -48,18 +48,16 @@ def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend
         (append((3, 2), 3, data=b""), "not a command"),
     ],
 )
-def test_append_that_no_leader_sends_is_refused_with_the_reason(
-    one: replication_pb2.ShardAppend, says: str
-) -> None:
-    """What would truncate committed entries, cannot be a log, or cannot be applied."""
+def test_invalid_append_is_rejected_with_a_reason(one: replication_pb2.ShardAppend, says: str) -> None:
+    """These appends would truncate committed entries, describe an impossible log, or fail to apply."""
     assert says in (validation.validate_append(follower(), one) or "")
 
 
 @pytest.mark.parametrize(
-    ("kind", "data"), [(ENTRY_CONFIGURATION, DATA), (1, CONFIGURE), (ENTRY_CONFIGURATION, NOBODY)]
+    ("kind", "data"), [(ENTRY_CONFIGURATION, DATA), (1, CONFIGURE), (ENTRY_CONFIGURATION, NO_VOTERS)]
 )
-def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, data: bytes) -> None:
-    """Raft looks at the kind, the shard's state at the command: they must mean the same, and somebody must vote."""
+def test_inconsistent_or_empty_configuration_entry_is_rejected(kind: int, data: bytes) -> None:
+    """Raft reads the entry's kind and the state machine reads its command, so the two must agree."""
     assert validation.validate_append(follower(), append((3, 2), 3, kind=kind, data=data))
 
 
@@ -71,19 +69,20 @@ def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, da
         ("n2", 2**62 + 1, "out of reach"),
     ],
 )
-def test_leader_that_cannot_be_is_refused_with_the_reason(sender: str, term: int, says: str) -> None:
-    """A second leader of a term, and terms that elections do not reach."""
+def test_second_leader_or_unreachable_term_is_rejected_with_a_reason(
+    sender: str, term: int, says: str
+) -> None:
     assert says in (validation.validate_leader(follower(leader="n3"), sender, term) or "")
 
 
-def test_leader_of_the_term_of_a_later_one_or_of_one_that_is_over_is_heard() -> None:
-    """Late messages are answered, not refused."""
+def test_current_newer_and_stale_leaders_pass_validation() -> None:
+    """A stale leader must get a normal response, from which it learns the new term."""
     raft = follower(leader="n3")
     assert [
         validation.validate_leader(raft, sender, term) for sender, term in (("n3", 3), ("n2", 4), ("n2", 2))
     ] == [None] * 3
 
 
-def test_leader_that_is_no_voter_here_is_heard() -> None:
-    """The entry that makes it one may be among those that it sends."""
+def test_leader_missing_from_the_local_configuration_passes_validation() -> None:
+    """The entry that makes the sender a voter may be among those that it is sending."""
     assert validation.validate_leader(follower(leader="n3"), "n4", 4) is None

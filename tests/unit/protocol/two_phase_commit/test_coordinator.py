@@ -1,4 +1,4 @@
-"""One transaction's coordinator: what it asks for, when, and what it never asks for."""
+"""Tests of the two-phase commit coordinator's state machine."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ABORTS = tuple(Resolve(shard, False, False, 0) for shard in SHARDS)
 
 
 def coordinator(*, prepared: bool = False, matched: bool = True) -> Coordinator:
-    """Of three shards, shard 2 the anchor; all have voted yes, if `prepared`."""
+    """Return a coordinator of three shards with shard 2 as the anchor. If `prepared`, all have voted yes."""
     machine = Coordinator(TXN, 2, SHARDS)
     machine.begin()
     if prepared:
@@ -38,7 +38,7 @@ def coordinator(*, prepared: bool = False, matched: bool = True) -> Coordinator:
 
 
 def in_state(state: State) -> Coordinator:
-    """A coordinator in that state, the shortest way."""
+    """Return a coordinator in `state`."""
     if state is State.INIT:
         return Coordinator(TXN, 2, SHARDS)
     machine = coordinator(prepared=state not in (State.PREPARING, State.ABORTED))
@@ -54,8 +54,11 @@ def in_state(state: State) -> Coordinator:
     return machine
 
 
-def test_transaction_with_every_yes_is_prepared_decided_resolved_and_forgotten() -> None:
-    """All shards are asked at once, then the anchor, then the others; the anchor forgets when all have applied the end."""
+def test_unanimous_yes_leads_to_decide_resolve_and_forget() -> None:
+    """All shards are prepared in parallel.
+
+    The anchor forgets the transaction once all others have resolved it.
+    """
     machine = Coordinator(TXN, 2, SHARDS)
     assert machine.begin() == (Prepare(1), Prepare(2), Prepare(5))
     assert (machine.on_yes(5, True), machine.on_yes(1, True), machine.state) == ((), (), State.PREPARING)
@@ -65,8 +68,7 @@ def test_transaction_with_every_yes_is_prepared_decided_resolved_and_forgotten()
     assert (machine.on_resolved(1), machine.state) == ((Forget(),), State.COMMITTED)
 
 
-def test_transaction_with_a_comparison_that_fails_commits_its_other_branch() -> None:
-    """One shard's comparison is enough; the branch is in the decision and in every end."""
+def test_failed_comparison_on_one_shard_commits_the_else_branch() -> None:
     machine = coordinator()
     machine.on_yes(1, True)
     machine.on_yes(2, False)
@@ -74,23 +76,23 @@ def test_transaction_with_a_comparison_that_fails_commits_its_other_branch() -> 
     assert machine.on_decided(True, 9) == (Resolve(1, True, False, 9), Resolve(5, True, False, 9))
 
 
-def test_transaction_of_one_shard_is_forgotten_with_its_decision() -> None:
-    """The anchor applied its own part with the decision: nobody else is to be told."""
+def test_single_shard_transaction_is_forgotten_right_after_its_decision() -> None:
+    """The anchor applies its own part with the decision, so no other shard needs to be resolved."""
     machine = Coordinator(TXN, 3, [3])
     machine.begin()
     assert machine.on_yes(3, True) == (Decide(True),)
     assert (machine.on_decided(True, 9), machine.state) == ((Forget(),), State.COMMITTED)
 
 
-def test_anchor_that_takes_no_part_breaks_an_invariant() -> None:
-    """COMMIT needs the anchor's own vote."""
+def test_anchor_that_is_not_a_participant_violates_an_invariant() -> None:
+    """A commit needs the anchor's own vote."""
     with pytest.raises(InvariantViolated):
         Coordinator(TXN, 9, SHARDS)
 
 
 @pytest.mark.parametrize("voted", [(), (1,), (1, 5)])
-def test_transaction_with_one_no_is_aborted_everywhere(voted: tuple[int, ...]) -> None:
-    """Also where no vote came from: the tombstone meets a PREPARE that comes late. The first reason stays."""
+def test_one_no_vote_aborts_on_every_shard(voted: tuple[int, ...]) -> None:
+    """Shards that have not voted get the abort too, so that its tombstone rejects a late PREPARE."""
     machine = coordinator()
     for shard in voted:
         machine.on_yes(shard, True)
@@ -99,8 +101,7 @@ def test_transaction_with_one_no_is_aborted_everywhere(voted: tuple[int, ...]) -
     assert (machine.on_no("again"), machine.on_yes(2, True), machine.why) == ((), (), "locked")
 
 
-def test_vote_repeated_by_one_shard_counts_once() -> None:
-    """A shard asked twice votes twice."""
+def test_duplicate_vote_counts_once() -> None:
     machine = coordinator()
     assert [machine.on_yes(1, True) for _ in range(3)] == [(), (), ()]
     assert machine.state is State.PREPARING
@@ -108,23 +109,23 @@ def test_vote_repeated_by_one_shard_counts_once() -> None:
 
 
 @pytest.mark.parametrize("state", [State.PREPARING, State.PREPARED])
-def test_transaction_out_of_time_before_commit_was_asked_is_aborted(state: State) -> None:
-    """No COMMIT can be in the anchor's log."""
+def test_timeout_before_commit_is_sent_aborts(state: State) -> None:
+    """The abort is safe because no COMMIT can be in the anchor's log."""
     machine = in_state(state)
     assert machine.on_out_of_time("late") == ABORTS
     assert (machine.state, machine.why) == (State.ABORTED, "late")
 
 
-def test_transaction_whose_decision_is_lost_says_nothing_any_more() -> None:
-    """COMMIT may be in the anchor's log, or not: to abort now could contradict it."""
+def test_coordinator_takes_no_action_after_the_decision_is_lost() -> None:
+    """COMMIT may be in the anchor's log, so an abort could contradict it."""
     machine = coordinator(prepared=True)
     assert (machine.on_decision_lost(), machine.state) == ((), State.FAILED)
     assert (machine.on_out_of_time("late"), machine.on_decided(False, 0), machine.on_no("no")) == ((), (), ())
     assert machine.state is State.FAILED
 
 
-def test_transaction_that_the_anchor_aborted_is_aborted_everywhere() -> None:
-    """Somebody pushed it; the others hold locks."""
+def test_abort_by_the_anchor_aborts_on_every_shard() -> None:
+    """Another transaction pushed this one, and the other shards still hold its locks."""
     machine = coordinator(prepared=True)
     assert machine.on_decided(False, 0, "pushed") == ABORTS
     assert (machine.state, machine.why) == (State.ABORTED, "pushed")
@@ -143,10 +144,9 @@ EVENTS = {
 
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("state", State)
-def test_event_that_is_late_in_a_state_changes_nothing(event: str, state: State) -> None:
-    """Messages come late and twice: where an event means nothing it asks for nothing, and leaves state and reason."""
-    feed, meant_in = EVENTS[event]
-    if state in meant_in:
+def test_late_or_duplicate_event_changes_nothing(event: str, state: State) -> None:
+    feed, valid_in = EVENTS[event]
+    if state in valid_in:
         return
     machine = in_state(state)
     why = machine.why
@@ -154,8 +154,7 @@ def test_event_that_is_late_in_a_state_changes_nothing(event: str, state: State)
     assert (machine.state, machine.why) == (state, why)
 
 
-def test_coordinator_begun_twice_breaks_an_invariant() -> None:
-    """A transition that is not in the table cannot be."""
+def test_beginning_twice_violates_an_invariant() -> None:
     with pytest.raises(InvariantViolated):
         coordinator().begin()
 
@@ -166,7 +165,7 @@ FEEDS = st.lists(
 
 
 def feed(machine: Coordinator, event: str, shard: int, flag: bool, resolving: set[int]) -> tuple[Action, ...]:
-    """One event; a shard has resolved only what it was told."""
+    """Deliver one event. A shard reports a resolution only if it was asked to resolve."""
     if event == "yes":
         return machine.on_yes(shard, flag)
     if event == "resolved":
@@ -175,23 +174,25 @@ def feed(machine: Coordinator, event: str, shard: int, flag: bool, resolving: se
 
 
 @given(FEEDS)
-def test_coordinator_under_any_events_asks_to_commit_only_with_every_yes(
+def test_coordinator_commits_only_with_unanimous_yes_under_any_events(
     events: list[tuple[str, int, bool]],
 ) -> None:
-    """And tells nobody COMMITTED before the anchor said so, forgets only what all applied, and moves by the table alone."""
+    """The coordinator also follows the anchor's decision and the transition table, and forgets only after all
+    resolve.
+    """
     machine = Coordinator(TXN, 2, SHARDS)
     machine.begin()
     moves = {(before, after) for (before, _), after in TRANSITIONS.items()}
     yes = dict[int, bool]()
     resolved = {2}
     resolving = set[int]()
-    anchor_said_commit = decided = False
+    anchor_committed = decided = False
     for event, shard, flag in events:
         before = machine.state
         actions = feed(machine, event, shard, flag, resolving)
         if event == "yes" and before is State.PREPARING:
             yes[shard] = flag
-        anchor_said_commit = anchor_said_commit or (event == "committed" and before is State.PREPARED)
+        anchor_committed = anchor_committed or (event == "committed" and before is State.PREPARED)
         if event == "resolved" and shard in resolving:
             resolved.add(shard)
         assert before is machine.state or (before, machine.state) in moves
@@ -201,16 +202,15 @@ def test_coordinator_under_any_events_asks_to_commit_only_with_every_yes(
                 assert action.succeeded == all(yes.values())
                 decided = True
             elif isinstance(action, Resolve):
-                assert action.commit == anchor_said_commit
+                assert action.commit == anchor_committed
                 assert not action.commit or (action.shard != 2 and action.succeeded == all(yes.values()))
                 resolving.add(action.shard)
             elif isinstance(action, Forget):
-                assert anchor_said_commit
+                assert anchor_committed
                 assert resolved == set(SHARDS)
 
 
-def test_transitions_of_every_event_are_in_one_table() -> None:
-    """Every state but INIT is reached by the table, ends have no way out, and every event is in it."""
+def test_transition_table_covers_all_states_and_events_and_final_states_have_no_exit() -> None:
     reached = set(TRANSITIONS.values())
     assert reached == set(State) - {State.INIT}
     assert {event for _, event in TRANSITIONS} == set(Event)

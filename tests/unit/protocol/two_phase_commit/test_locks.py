@@ -1,4 +1,4 @@
-"""Which locks exclude each other, and who asks whom to go: the table, and a naive model of it."""
+"""Tests of lock conflicts and wound-wait, including a comparison of the lock table with a naive model."""
 
 from __future__ import annotations
 
@@ -37,18 +37,16 @@ RANGE = Locks(ranges=(Interval(b"k", b"l"),))
         (Locks(writes=(b"\xff\xff",)), Locks(ranges=(Interval(b"\xff", None),)), True),
     ],
 )
-def test_lock_of_another_excludes_what_writes_or_is_written(
-    held: Locks, wanted: Locks, excluded: bool
-) -> None:
-    """Writes exclude all, reads and ranges only writes; a range also holds keys that do not exist, and not its end."""
+def test_locks_conflict_only_if_one_is_a_write(held: Locks, wanted: Locks, excluded: bool) -> None:
+    """A range lock also covers keys that do not exist, and excludes its end key."""
     table = LockTable()
     table.take(A, held)
     assert table.conflicts(wanted) == ((A,) if excluded else ())
     assert table.conflicts(wanted, me=A) == ()
 
 
-def test_locks_taken_in_the_way_of_another_break_an_invariant() -> None:
-    """The state machine looks first: the table never holds both, and a transaction takes its locks once."""
+def test_taking_conflicting_locks_or_locking_twice_violates_an_invariant() -> None:
+    """The state machine must check for conflicts before it takes locks."""
     table = LockTable()
     table.take(A, WRITE)
     with pytest.raises(InvariantViolated):
@@ -58,8 +56,7 @@ def test_locks_taken_in_the_way_of_another_break_an_invariant() -> None:
     assert (table.held(B), table.writer(b"k")) == (Locks(), A)
 
 
-def test_conflicts_with_several_holders_name_each_once() -> None:
-    """Whoever waits needs to know all, and who is wounded."""
+def test_conflicts_lists_each_holder_once() -> None:
     table = LockTable()
     table.take(A, Locks(reads=(b"k", b"m"), ranges=(Interval(b"a", b"z"),)))
     table.take(B, Locks(reads=(b"k",)))
@@ -68,8 +65,8 @@ def test_conflicts_with_several_holders_name_each_once() -> None:
     assert sorted(table.conflicts(Locks(writes=(b"k",)), me=A)) == [B]
 
 
-def test_locks_released_by_one_of_two_readers_stay_with_the_other() -> None:
-    """A write waits for both; one that holds nothing releases nothing."""
+def test_shared_lock_is_held_until_its_last_reader_releases_it() -> None:
+    """Releasing a transaction that holds no locks does nothing."""
     table = LockTable()
     table.take(A, READ)
     table.take(B, READ)
@@ -80,8 +77,8 @@ def test_locks_released_by_one_of_two_readers_stay_with_the_other() -> None:
     assert (table.is_locked(b"k"), bool(table)) == (False, False)
 
 
-def test_transaction_that_holds_empty_locks_holds_something() -> None:
-    """A part without keys still has a vote, whose end gives it back."""
+def test_transaction_with_no_keys_is_still_in_the_table() -> None:
+    """A participant without keys still votes, and its resolution releases the entry."""
     table = LockTable()
     table.take(A, Locks())
     assert (bool(table), A in table, B in table, table.conflicts(WRITE)) == (True, True, False, ())
@@ -89,7 +86,7 @@ def test_transaction_that_holds_empty_locks_holds_something() -> None:
     assert (bool(table), A in table) == (False, False)
 
 
-# ---- the model ------------------------------------------------------------------------------------------------------
+# ---- the model ---------------------------------------------------------------------------------------------
 
 KEYS = st.binary(max_size=2).map(lambda key: b"k" + key[:1])
 INTERVALS = st.tuples(KEYS, st.none() | KEYS).map(lambda bounds: Interval(*bounds))
@@ -104,7 +101,7 @@ STEPS = st.lists(st.tuples(TXNS, st.none() | LOCKS), max_size=25)
 
 
 def excludes(held: Locks, wanted: Locks) -> bool:
-    """Whether both cannot be held, said as the header of the module says it."""
+    """Return whether the two sets of locks conflict, by direct application of the rule."""
     written = [key for key in held.writes if key in wanted.writes or key in wanted.reads]
     written += [key for key in wanted.writes if key in held.reads]
     written += [key for key in held.writes for interval in wanted.ranges if interval.holds(key)]
@@ -113,10 +110,9 @@ def excludes(held: Locks, wanted: Locks) -> bool:
 
 
 @given(STEPS, LOCKS, KEYS, INTERVALS)
-def test_lock_table_after_any_steps_is_what_a_naive_one_is(
+def test_lock_table_matches_a_naive_model(
     steps: list[tuple[Txn, Locks | None]], asked: Locks, key: bytes, interval: Interval
 ) -> None:
-    """Taking where nothing is in the way, and giving back: every question has the answer of a list of who holds what."""
     table = LockTable()
     model = dict[Txn, Locks]()
     for txn, locks in steps:
@@ -135,9 +131,9 @@ def test_lock_table_after_any_steps_is_what_a_naive_one_is(
     writers = [txn for txn, held in model.items() if key in held.writes]
     assert table.writer(key) == (writers[0] if writers else None)
     assert len(writers) < 2
-    in_the_way = {txn for txn, held in model.items() if excludes(held, Locks(writes=(key,)))}
-    assert set(table.holders(key)) == in_the_way
-    assert table.is_locked(key) == bool(in_the_way)
+    conflicting = {txn for txn, held in model.items() if excludes(held, Locks(writes=(key,)))}
+    assert set(table.holders(key)) == conflicting
+    assert table.is_locked(key) == bool(conflicting)
     assert set(table.writers_within(interval)) == {
         txn for txn, held in model.items() if any(interval.holds(key) for key in held.writes)
     }
@@ -151,8 +147,7 @@ def test_lock_table_after_any_steps_is_what_a_naive_one_is(
     assert (bool(table), table.count) == (False, 0)
 
 
-def test_locks_held_are_counted_one_by_one() -> None:
-    """A key that two read counts twice; what is released counts no more."""
+def test_count_includes_each_lock_of_each_holder() -> None:
     table = LockTable()
     assert table.count == 0
     table.take(A, Locks(writes=(b"a", b"b"), reads=(b"k",), ranges=(Interval(b"x", b"y"),)))
@@ -162,11 +157,11 @@ def test_locks_held_are_counted_one_by_one() -> None:
     assert table.count == 1
 
 
-# ---- wound-wait -----------------------------------------------------------------------------------------------------
+# ---- wound-wait --------------------------------------------------------------------------------------------
 
 
-def test_wounded_are_the_holders_younger_than_the_asker() -> None:
-    """For older ones it waits; of two with the same start the smaller id is the older."""
+def test_requester_wounds_only_younger_holders() -> None:
+    """Of two transactions with the same start time, the one with the smaller id is older."""
     twin = Txn(2, b"a")
     assert wounded_by(B, [A, C, twin]) == (C,)
     assert wounded_by(A, [B, C]) == (B, C)
@@ -177,12 +172,12 @@ def test_wounded_are_the_holders_younger_than_the_asker() -> None:
 @given(
     st.lists(st.builds(Txn, st.integers(0, 3), st.binary(max_size=1)), min_size=2, max_size=5, unique=True)
 )
-def test_waits_that_last_after_wounding_make_no_circle(txns: list[Txn]) -> None:
-    """Whatever waits for whatever: an asker goes on waiting only for the older, so the oldest waits for nobody."""
-    for asker in txns:
-        others = [txn for txn in txns if txn != asker]
-        lasting = [txn for txn in others if txn not in wounded_by(asker, others)]
-        assert all(txn < asker for txn in lasting)
+def test_wound_wait_cannot_deadlock(txns: list[Txn]) -> None:
+    """A requester keeps waiting only for older transactions, so the oldest never waits."""
+    for requester in txns:
+        others = [txn for txn in txns if txn != requester]
+        lasting = [txn for txn in others if txn not in wounded_by(requester, others)]
+        assert all(txn < requester for txn in lasting)
     assert wounded_by(min(txns), [txn for txn in txns if txn != min(txns)]) == tuple(
         txn for txn in txns if txn != min(txns)
     )

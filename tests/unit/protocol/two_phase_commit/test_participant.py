@@ -1,4 +1,4 @@
-"""The two tables of what a shard knows of a transaction: what they say, and what they must never say."""
+"""Tests of the transition tables for a transaction's state in a participant shard and in the anchor."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KNOWN = (State.INIT, State.PREPARED, State.COMMITTED, State.ABORTED)
 
 
 def after(table: Table, *events: Event) -> State:
-    """The state after the events, from nothing."""
+    """Return the state that `events` lead to from INIT."""
     state = State.INIT
     for event in events:
         state = next_state(table, state, event, "t")
@@ -26,8 +26,8 @@ def after(table: Table, *events: Event) -> State:
 
 
 @pytest.mark.parametrize("table", [PARTICIPANT, ANCHOR], ids=["participant", "anchor"])
-def test_pair_that_is_not_in_the_table_breaks_an_invariant(table: Table) -> None:
-    """Every other pair of a state and an event: the node stops rather than guess, and says about which transaction."""
+def test_transition_missing_from_the_table_violates_an_invariant(table: Table) -> None:
+    """The node halts instead of guessing, and the error names the transaction."""
     missing = [pair for pair in product(State, Event) if pair not in table]
     assert len(missing) + len(table) == len(State) * len(Event)
     for state, event in missing:
@@ -43,10 +43,11 @@ def test_pair_that_is_not_in_the_table_breaks_an_invariant(table: Table) -> None
     ],
     ids=["participant", "anchor"],
 )
-def test_states_that_a_shard_can_know_take_every_event_but_these(
-    table: Table, never: list[tuple[State, Event]]
-) -> None:
-    """A participant meets no COMMIT without its vote and no second decision that differs; an anchor takes all."""
+def test_tables_omit_only_impossible_transitions(table: Table, never: list[tuple[State, Event]]) -> None:
+    """A participant never sees a COMMIT without its vote or a conflicting decision.
+
+    The anchor handles every event.
+    """
     assert [pair for pair in product(KNOWN, (PREPARE, COMMIT, ABORT)) if pair not in table] == never
     assert all(state in KNOWN for pair, following in table.items() for state in (pair[0], following))
 
@@ -63,10 +64,9 @@ def test_states_that_a_shard_can_know_take_every_event_but_these(
         ([PREPARE, ABORT, ABORT, PREPARE], State.ABORTED),
     ],
 )
-def test_shard_with_late_or_repeated_messages_stays_where_it_was(
+def test_late_or_duplicate_messages_do_not_change_the_state(
     table: Table, events: list[Event], state: State
 ) -> None:
-    """A tombstone meets a late PREPARE; repeated messages change nothing."""
     assert after(table, *events) is state
 
 
@@ -80,14 +80,14 @@ def test_shard_with_late_or_repeated_messages_stays_where_it_was(
         ([ABORT, COMMIT], State.ABORTED),
     ],
 )
-def test_anchor_asked_for_both_ends_keeps_its_first_decision(events: list[Event], state: State) -> None:
-    """And commits nothing that it has not voted for itself."""
+def test_anchor_keeps_its_first_decision(events: list[Event], state: State) -> None:
+    """The anchor also never commits a transaction that it has not prepared."""
     assert after(ANCHOR, *events) is state
 
 
 @given(st.lists(st.sampled_from(Event), max_size=12))
-def test_anchor_once_decided_never_decides_otherwise(events: list[Event]) -> None:
-    """Section 12.10, over every order of messages: ends are final, and COMMITTED needs a vote before it."""
+def test_anchor_decision_is_final_under_any_events(events: list[Event]) -> None:
+    """COMMITTED also requires an earlier yes vote."""
     state = State.INIT
     decided = None
     voted = False
