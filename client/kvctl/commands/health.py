@@ -163,7 +163,7 @@ def judge(
             for replica in response.shards
             if replica.shard in leaders and replica.leader != leaders[replica.shard][1]
         ]
-        if warning := _certificate_warning(response):
+        if warning := response.certificate_warning:
             is_critical = response.certificate_critical or response.certificate_expires_s <= 0
             (problems if is_critical else warnings).append(f"{name}: {warning}")
         if response.damaged_shards:
@@ -212,16 +212,6 @@ def judge(
         all(len(placement.replicas) >= FAULT_TOLERANT_REPLICAS_MIN for placement in topology.shards),
         warnings,
     )
-
-
-def _certificate_warning(response: cluster_pb2.StatusResponse) -> str:
-    """Return the node's warning about its certificates, or "" if there is none."""
-    from kvcommon.credential_expiry import Expiry
-
-    if response.HasField("certificate_warning") or not response.HasField("certificate_expires_s"):
-        return response.certificate_warning
-    expiry = Expiry(response.certificate_expires_s)
-    return f"its certificate {expiry.describe(now=0)}" if expiry.urgency(now=0) else ""
 
 
 def parts_of(report: Health) -> list[Part]:

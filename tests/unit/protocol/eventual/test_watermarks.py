@@ -58,5 +58,5 @@ def test_watermarks_round_trip_including_retired_ones() -> None:
 
 
 def test_decode_rejects_a_duplicate_origin() -> None:
-    with pytest.raises(ValueError, match="comes twice"):
+    with pytest.raises(ValueError, match="duplicate watermark"):
         decode_watermarks(sample_watermarks().encode() * 2)

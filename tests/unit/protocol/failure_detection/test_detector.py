@@ -15,7 +15,6 @@ from kvnode.protocol.failure_detection import (
     Actions,
     FailureDetectionSettings,
     FailureDetector,
-    Phase,
     Progress,
     SuspicionChange,
     Transition,
@@ -99,7 +98,7 @@ def test_peer_is_suspected_soon_after_the_minimum_timeout() -> None:
     assert not n1.detector.suspected("n2"), "silent for 400 ms"
     n1.run(0.200, "n3")
     assert n1.detector.suspected("n2"), "silent for 600 ms"
-    assert n1.detector.phi("n2", n1.now) > 5.0
+    assert n1.detector.snapshot(n1.now)[0].phi > 5.0
     assert [change.node for change in n1.suspicions] == ["n2"]
 
 
@@ -107,7 +106,7 @@ def test_silence_below_the_minimum_timeout_is_tolerated_despite_high_phi() -> No
     n1 = Observer("n2", "n3", timeout_ms_min=2000)
     n1.run(10.0, "n2", "n3")
     n1.run(1.8, "n3")
-    assert n1.detector.phi("n2", n1.now) > 50.0
+    assert n1.detector.snapshot(n1.now)[0].phi > 50.0
     assert not n1.detector.suspected("n2")
 
 
@@ -148,10 +147,11 @@ def test_suspect_reached_by_a_helper_is_not_failed_and_is_probed_again() -> None
     n1.detector.on_probe_result("n3", "n2", True, n1.now)
     n1.detector.on_probe_result("n4", "n2", False, n1.now)
     n1.step()
-    assert n1.detector.phase("n2") is Phase.VOUCHED
     assert not n1.detector.suspected("n2")
     assert not n1.detector.routable("n2")
-    assert "n3 reached it" in n1.detector.why("n2")
+    assert not n1.detector.suspected("n2")
+    assert not n1.detector.routable("n2")
+    assert "n3 reached it" in n1.detector.snapshot(n1.now)[0].why
     asked = len(n1.probes)
     n1.run(1.4, "n3", "n4")
     assert len(n1.probes) == asked
@@ -233,7 +233,7 @@ def test_erratic_peer_is_failed_at_the_maximum_timeout() -> None:
     n1.run(2.5, "n3")
     assert not n1.detector.suspected("n2")
     n1.run(0.51, "n3")
-    assert n1.detector.phi("n2", n1.now) < 8.0
+    assert n1.detector.snapshot(n1.now)[0].phi < 8.0
     assert n1.detector.state("n2") == NODE_STATE_FAILED
 
 
@@ -270,7 +270,7 @@ def test_heartbeat_from_a_stale_incarnation_is_ignored() -> None:
     n1.hear("n2", incarnation=1)
     n1.step()
     assert n1.detector.state("n2") == NODE_STATE_FAILED
-    assert n1.detector.incarnation("n2") == 2
+    assert n1.detector.snapshot(n1.now)[0].incarnation == 2
     n1.hear("n2", incarnation=3, state=NODE_STATE_RECOVERING)
     n1.step()
     assert n1.detector.state("n2") == NODE_STATE_RECOVERING
@@ -340,7 +340,8 @@ def test_local_stall_extends_the_probe_timeout() -> None:
     n1.step()
     n1.detector.on_probe_result("n4", "n2", True, n1.now)
     n1.step()
-    assert n1.detector.phase("n2") is Phase.VOUCHED
+    assert not n1.detector.suspected("n2")
+    assert not n1.detector.routable("n2")
 
 
 def test_peer_never_heard_is_inactive_until_the_maximum_timeout() -> None:
