@@ -1,4 +1,4 @@
-"""Fuzz tests of client requests: each must get a response or an error in time, and replicas must not diverge."""
+"""Fuzz tests of client requests: each must get a response or an error, and replicas must not diverge."""
 
 from __future__ import annotations
 

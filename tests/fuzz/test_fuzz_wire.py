@@ -30,7 +30,7 @@ RECORDED = wire_corpus.names()
     ids=["server", "client"],
 )
 def test_wire_accepts_recorded_conversations(direction: bytes, bench: Any, size: int) -> None:
-    """What real peers sent to kvwire must not close the connection, however it is split into chunks.
+    """Real traffic to kvwire must not close the connection, however it is split into chunks.
 
     Traffic sent to other implementations is excluded, because it uses HPACK tables that kvwire does not
     allow.

@@ -44,7 +44,7 @@ ALLOWED = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError,
 
 
 class Peer(asyncio.Transport):
-    """An in-memory transport that checks and discards the protocol's output, and takes its input from `feed`."""
+    """An in-memory transport that checks the protocol's output, and takes its input from `feed`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, link: H2Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})

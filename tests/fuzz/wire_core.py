@@ -28,7 +28,7 @@ class Outcome(NamedTuple):
 
 
 class EchoStream(cores.ServedStream):
-    """A server stream that echoes each message, except that it never reads if its id is a multiple of five."""
+    """A server stream that echoes each message, but never reads if its id is a multiple of five."""
 
     def __init__(
         self, connection: ServerConnection, stream_id: int, delivered: list[tuple[int, bytes]]

@@ -36,7 +36,7 @@ WALL_MS = 1_000_000
 
 @dataclass(slots=True)
 class Message:
-    """A message in flight. For a response, `life` is the requester's incarnation, which alone can receive it."""
+    """A message in flight. For a response, `incarnation` is the only one of the requester that may get it."""
 
     number: int
     source: NodeName
@@ -47,7 +47,7 @@ class Message:
 
 
 @dataclass(slots=True)
-class Asked:
+class PeerRequest:
     """Identifies the peer request that a response belongs to."""
 
     source: NodeName
@@ -265,9 +265,9 @@ class PureCluster:
         if write.mark is not None:
             node.replica.on_durable(write.mark, self.now(node.name))
         for answer in write.answers:
-            asked = answer.token
-            assert isinstance(asked, Asked)
-            self._send(node.name, asked.source, asked.kind, answer.message, asked.life)
+            request = answer.token
+            assert isinstance(request, PeerRequest)
+            self._send(node.name, request.source, request.kind, answer.message, request.life)
         for reply in write.accepted:
             self.on_reply(node, reply)
         if write.then is not None:
@@ -393,11 +393,11 @@ class PureCluster:
             if not keep and message.kind.endswith("?"):
                 self._fail(message)
             return
-        asked = Asked(message.source, self.nodes[message.source].life, message.kind.replace("?", "!"))
+        request = PeerRequest(message.source, self.nodes[message.source].life, message.kind.replace("?", "!"))
         handler = getattr(
             self, "_on_" + message.kind.replace("?", "").replace("!", "_answer").replace("-", "_")
         )
-        handler(node, message.source, message.body, asked, self.now(message.to))
+        handler(node, message.source, message.body, request, self.now(message.to))
         self.drain(node)
 
     def drop(self, message: Message) -> None:
@@ -419,63 +419,73 @@ class PureCluster:
             leader.on_snapshot_done(raft, peer, 0, False, now)
         self.drain(node)
 
-    def _on_vote(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
-        node.replica.raft.on_request_vote(body, asked, now)
+    def _on_vote(
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
+    ) -> None:
+        node.replica.raft.on_request_vote(body, request, now)
 
     def _on_vote_answer(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         node.replica.raft.on_vote(source, body, now)
 
     def _on_timeout_now(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         node.replica.raft.on_timeout_now(body, now)
 
-    def _on_append(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
-        node.replica.on_append(source, body, asked, now)
+    def _on_append(
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
+    ) -> None:
+        node.replica.on_append(source, body, request, now)
 
     def _on_append_answer(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         node.replica.on_append_result(source, body, now)
 
-    def _on_heartbeat(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_heartbeat(
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
+    ) -> None:
         lead, round_, echo, sent_at = body
         ack = None
         if lead is not None:
             accepted = node.replica.on_lead(source, lead, echo, now)
             ack = failure_detection_pb2.ShardAck(shard=SHARD, term=node.replica.raft.term, accepted=accepted)
-        self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), asked.life)
+        self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), request.life)
 
     def _on_heartbeat_answer(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         ack, round_, stamp, sent_at = body
         node.echoes[source] = stamp
         if ack is not None:
             node.replica.raft.on_lead_ack(source, ack, round_, sent_at, now)
 
-    def _on_eventual(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
-        node.replica.on_eventual(body, asked, now)
+    def _on_eventual(
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
+    ) -> None:
+        node.replica.on_eventual(body, request, now)
 
     def _on_eventual_answer(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         node.replica.holder.on_peer_holds(source, Origin(body.node, body.incarnation), body.held)
 
-    def _on_snapshot(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_snapshot(
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
+    ) -> None:
         term, index, index_term, rows = body
         replica = node.replica
         if not replica.raft.on_snapshot_offered(source, term, now) or replica.installing:
-            self._send(node.name, source, "snapshot!", (index, False), asked.life)
+            self._send(node.name, source, "snapshot!", (index, False), request.life)
         elif index <= replica.applied:
-            self._send(node.name, source, "snapshot!", (index, True), asked.life)
+            self._send(node.name, source, "snapshot!", (index, True), request.life)
         else:
-            self._install(node, index, index_term, rows, asked)
+            self._install(node, index, index_term, rows, request)
 
     def _install(
-        self, node: PureNode, index: Index, term: Term, rows: list[tuple[bytes, bytes]], asked: Asked
+        self, node: PureNode, index: Index, term: Term, rows: list[tuple[bytes, bytes]], request: PeerRequest
     ) -> None:
         node.replica.installing = True
         node.disk.store.replace(SHARD, LOCAL, rows)
@@ -484,7 +494,7 @@ class PureCluster:
             node.table.reset()
             node.replica.on_snapshot_installed(index, term)
             node.replica.installing = False
-            self._send(node.name, asked.source, "snapshot!", (index, True), asked.life)
+            self._send(node.name, request.source, "snapshot!", (index, True), request.life)
 
         # Entries that were appended earlier must precede the snapshot marker in the WAL.
         self.drain(node)
@@ -495,7 +505,7 @@ class PureCluster:
             self.durable(node.name, 0)
 
     def _on_snapshot_answer(
-        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+        self, node: PureNode, source: NodeName, body: Any, request: PeerRequest, now: Seconds
     ) -> None:
         index, success = body
         leader.on_snapshot_done(node.replica.raft, source, index, success, now)

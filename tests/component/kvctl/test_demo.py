@@ -1,4 +1,4 @@
-"""Tests of the parts of the demo that need no daemons: the load, its ledger and latencies, and the narrator."""
+"""Tests of the demo's load, ledger, latency statistics and narrator, which need no daemons."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def test_create_assigns_zones_round_robin(tmp_path: Path) -> None:
 
 
 def test_next_node_gets_the_requested_zone_or_the_least_used_one() -> None:
-    """A zone that lost its only node still counts. A cluster created without zones assigns none by default."""
+    """A zone that lost its only node still counts. A cluster without zones assigns none by default."""
     record = new_record(4, 17401, 8, zones=3)
     del record.nodes["n3"]
     zones = []

@@ -62,8 +62,8 @@ class Model:
         age_ms = self.clocks[self.leader].read(self.term)
         promised = None
         if sent is not None:
-            age_ms *= self.flaw != "renewals carry no age"
-            sent = self.times[3] + 0.1 if self.flaw == "counted from the answer" else sent
+            age_ms *= self.flaw != "renewals carry no lease time"
+            sent = self.times[3] + 0.1 if self.flaw == "counted from the response" else sent
             promised = holds_until(sent, TTL_MS / 1000, 0.0 if self.flaw == "no drift" else self.drift)
         self.log.append(Entry(age_ms, self.times[3], promised))
 
@@ -74,7 +74,7 @@ class Model:
         self.committed = len(self.log)
         age_ms = max((entry.age_ms for entry in self.log), default=0)
         if clock.term != self.term:
-            if self.flaw == "goes on from its own last term":
+            if self.flaw == "continues from its own last term":
                 age_ms = max(age_ms, clock.read(clock.term))
             clock.start(
                 self.term, age_ms, lambda: (self.cached if self.flaw == "cached time" else self.times)[leader]
@@ -128,10 +128,10 @@ def test_lease_never_expires_early_despite_elections_pauses_and_drift() -> None:
 @pytest.mark.parametrize(
     "flaw",
     [
-        "renewals carry no age",
-        "counted from the answer",
+        "renewals carry no lease time",
+        "counted from the response",
         "no drift",
-        "goes on from its own last term",
+        "continues from its own last term",
         "cached time",
     ],
 )

@@ -62,7 +62,7 @@ def plan_for(cluster: FakeCluster, **changes: Any) -> Plan:
 
 
 async def test_worker_loads_measures_and_cleans_up_only_its_own_keys() -> None:
-    """The worker loads every key, records the requested number of operations, and leaves other keys intact."""
+    """The worker loads every key, records the requested operations, and leaves other keys intact."""
     async with FakeCluster() as cluster:
         loaded: dict[bytes, bytes] = {}
 
@@ -205,7 +205,7 @@ def test_flushes_after_the_measurement_period_are_marked_late() -> None:
 
 
 def test_precise_loop_does_not_round_timers_to_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop asks the kernel for exactly the remaining time, and lowers the thread's timer slack to 1 µs."""
+    """The loop asks the kernel for the exact remaining time, and lowers the thread's timer slack to 1 µs."""
     waits: list[float] = []
     with closing(precise_loop()) as loop:
         monkeypatch.setattr(loop, "time", lambda: sum(waits))

@@ -1,4 +1,4 @@
-"""Statistical tests of the benchmark's key and operation distributions. Fixed seeds make them deterministic."""
+"""Statistical tests, with fixed seeds, of the benchmark's key and operation distributions."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class StallingServer:
 
 
 def measured(make_schedule: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
-    """Run `callers` concurrent callers against a stalling server, and return their samples and the schedule."""
+    """Run concurrent callers against a stalling server, and return their samples and the schedule."""
 
     async def main(loop: SimulatedLoop) -> tuple[Notes, ArrivalSchedule]:
         samples = Notes(["read"])
@@ -86,7 +86,7 @@ def test_closed_loop_hides_a_server_stall() -> None:
 
 
 def test_overloaded_open_loop_accounts_for_every_operation() -> None:
-    """One caller completes 1,000 of the 2,000 scheduled operations, and the rest are reported as unstarted."""
+    """One caller completes 1,000 of 2,000 scheduled operations, and the rest are reported as unstarted."""
     samples, schedule = measured(lambda loop: OpenLoop(loop, even(0.0, 2_000.0), until=1.0), callers=1)
     assert isinstance(schedule, OpenLoop)
     left_over = list(schedule.left_over())
@@ -140,7 +140,7 @@ def test_runner_stops_and_propagates_an_unexpected_exception() -> None:
 
 
 def test_stopped_runner_interrupts_operations_after_a_grace_period() -> None:
-    """After Ctrl-C, operations have one second to complete. The rest are recorded with their latency so far."""
+    """After Ctrl-C, operations have one second to complete. The rest count with their latency so far."""
 
     async def main(loop: SimulatedLoop) -> Notes:
         seconds = iter([1.5, 100.0])

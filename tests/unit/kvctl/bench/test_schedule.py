@@ -1,4 +1,4 @@
-"""Tests of the benchmark's arrival processes, and of its open-loop and closed-loop schedules in virtual time."""
+"""Tests of the benchmark's arrival processes and its open-loop and closed-loop schedules."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_open_loop_gives_each_arrival_on_time_to_the_longest_waiting_caller() ->
 
 
 def test_open_loop_keeps_scheduled_start_times_when_callers_are_busy() -> None:
-    """A caller that was busy for a second receives the overdue arrivals in order, with their original times."""
+    """A caller that was busy receives the overdue arrivals in order, with their original times."""
 
     async def main(loop: SimulatedLoop) -> list[tuple[float, float]]:
         schedule = OpenLoop(loop, iter([0.1, 0.2, 0.3, 1.2]))

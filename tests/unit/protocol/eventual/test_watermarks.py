@@ -22,7 +22,7 @@ def sample_watermarks() -> Watermarks:
 
 
 def test_retired_incarnations_collapse_into_one_watermark() -> None:
-    """Any later write from a retired incarnation is a duplicate, even if that incarnation had no watermark."""
+    """Any later write from a retired incarnation is a duplicate, even if it had no watermark."""
     watermarks = sample_watermarks()
     watermarks.retire(Origin("a", 8))
     assert dict(watermarks.items()) == {Origin("a", 8): EVERYTHING, Origin("a", 9): 7, Origin("b", 2): 8}

@@ -23,7 +23,7 @@ from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict
 def test_verdict_follows_from_the_helpers_responses(
     answers: dict[str, bool], before_timeout: Verdict, after_timeout: Verdict
 ) -> None:
-    """One successful probe means ALIVE. DEAD needs every response to be a failure. Non-helpers are ignored."""
+    """One successful probe means ALIVE. DEAD needs all responses to be failures. Non-helpers are ignored."""
     confirmation = Confirmation(("n2", "n3"), until=1.0)
     for helper, alive in answers.items():
         confirmation.on_answer(helper, alive)

@@ -71,7 +71,7 @@ class World:
         self.now = end
 
     def latency(self) -> float:
-        """Return a loopback latency. If `busy`, 1 % of the samples add an event loop delay of up to 300 ms."""
+        """Return a loopback latency. If `busy`, 1 % of samples add an event loop delay of up to 300 ms."""
         late = self.rng.uniform(0.0, 0.3) if self.busy and self.rng.random() < 0.01 else 0.0
         return self.rng.uniform(0.0002, 0.002) + late
 
@@ -193,7 +193,7 @@ def pause(world: World, victim: Node) -> None:
 
 @pytest.mark.parametrize("nodes", [2, 3, 5])
 def test_busy_nodes_are_never_declared_failed(nodes: int) -> None:
-    """1 % of all messages and timers are delayed by up to 300 ms, and no node is still suspected at the end."""
+    """1 % of messages and timers are delayed by up to 300 ms, and no node stays suspected."""
     for seed in range(2):
         world = World(nodes, seed)
         world.run(60.0)

@@ -294,7 +294,7 @@ def test_peer_with_a_stalled_disk_is_suspected_but_stays_active() -> None:
 
 
 def test_local_stall_causes_no_suspicion() -> None:
-    """Time in which this node was paused is not a peer's silence, but real failures are still detected later."""
+    """A pause of this node does not count as a peer's silence, but real failures are still detected later."""
     n1 = Observer("n2", "n3")
     n1.run(10.0, "n2", "n3")
     n1.now += 10.0

@@ -1,4 +1,4 @@
-"""Tests of gray failure detection: a peer that responds is healthy only if its disk and event loop progress."""
+"""Tests of gray failure detection: a peer is healthy only if its disk and event loop progress."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_reordered_report_does_not_count_as_progress() -> None:
 
 
 def test_peer_with_a_stalled_event_loop_is_unhealthy() -> None:
-    """Reports sent by another thread do not hide the stall, but several reports are needed to establish it."""
+    """Reports sent by another thread do not hide the stall, but it takes several to establish it."""
     health = Health()
     for step in range(15):
         health.on_progress(Progress(7, step, 0), now=step / 10)

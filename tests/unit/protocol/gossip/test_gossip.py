@@ -179,7 +179,7 @@ def test_stale_or_duplicate_record_is_neither_applied_nor_forwarded() -> None:
 
 
 def test_record_that_a_peer_asks_for_is_sent_at_once() -> None:
-    """A peer that was shown only a digest does not know the record yet."""
+    """A peer that has seen only a digest requests the full record."""
     n1 = node("n1", ("n1", "n2"))
     n2 = node("n2", ("n1", "n2"))
     now = idle(n1, 0.0) + 10.0
@@ -193,7 +193,7 @@ def test_record_that_a_peer_asks_for_is_sent_at_once() -> None:
     assert known(n2, "n1").leads == 1
 
 
-def test_member_limit_and_invalid_records_are_enforced_on_input() -> None:
+def test_records_of_unknown_members_or_with_invalid_versions_are_ignored() -> None:
     """A peer must not be able to exhaust memory or to insert an impossible version."""
     n1 = node("n1")
     flood = [MemberRecord(name=f"x{n}", incarnation=1, version=2) for n in range(3 * NODES_MAX)]

@@ -74,7 +74,7 @@ def test_merge_of_different_members_violates_an_invariant() -> None:
 
 
 def test_suspicion_is_ordered_between_the_suspected_version_and_the_next() -> None:
-    """Suspicions have odd versions, so digests reveal them and the member's next even version refutes them."""
+    """Suspicions have odd versions, so digests reveal them and the next even version refutes them."""
     original = record(version=4)
     suspicion = suspected(original, "n3")
     refutation = record(version=next_own_version(suspicion.version))

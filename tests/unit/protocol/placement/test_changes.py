@@ -33,7 +33,7 @@ from kvnode.protocol.placement.cluster_map import (
 )
 
 SHARDS = 4
-Wish = cluster_pb2.ChangeMembersRequest
+Request = cluster_pb2.ChangeMembersRequest
 
 
 def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
@@ -52,20 +52,20 @@ def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9
     )
 
 
-def add(name: str, address: str = "") -> Wish:
-    return Wish(add=cluster_pb2.AddNode(name=name, address=address))
+def add(name: str, address: str = "") -> Request:
+    return Request(add=cluster_pb2.AddNode(name=name, address=address))
 
 
-def replace(name: str, by: str = "") -> Wish:
-    return Wish(replace=cluster_pb2.ReplaceNode(name=name, by=by))
+def replace(name: str, by: str = "") -> Request:
+    return Request(replace=cluster_pb2.ReplaceNode(name=name, by=by))
 
 
-def drain(name: str, copies: int = 0) -> Wish:
-    return Wish(drain=cluster_pb2.DrainNode(name=name, copies=copies))
+def drain(name: str, copies: int = 0) -> Request:
+    return Request(drain=cluster_pb2.DrainNode(name=name, copies=copies))
 
 
-def remove(name: str, copies: int = 0) -> Wish:
-    return Wish(remove=cluster_pb2.RemoveNode(name=name, copies=copies))
+def remove(name: str, copies: int = 0) -> Request:
+    return Request(remove=cluster_pb2.RemoveNode(name=name, copies=copies))
 
 
 def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
@@ -77,7 +77,7 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "wanted", "wish", "down", "says"),
+    ("nodes", "wanted", "change", "down", "expected"),
     [
         (
             3,
@@ -111,7 +111,8 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             3,
             drain("n3"),
             (),
-            "3 replicas need 3 nodes, but only 2 would be left: add a node first, or pass --replication-factor 1",
+            "3 replicas need 3 nodes, but only 2 would be left: "
+            "add a node first, or pass --replication-factor 1",
         ),
         (
             3,
@@ -130,65 +131,69 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
     ],
 )
 def test_change_that_cannot_complete_is_rejected_with_advice(
-    nodes: int, wanted: int, wish: Wish, down: tuple[str, ...], says: str
+    nodes: int, wanted: int, change: Request, down: tuple[str, ...], expected: str
 ) -> None:
-    with pytest.raises(ChangeRefused, match=says):
-        decide(cluster(nodes, wanted), wish, view(down))
+    with pytest.raises(ChangeRefused, match=expected):
+        decide(cluster(nodes, wanted), change, view(down))
 
 
 @pytest.mark.parametrize(
-    ("wish", "field", "says"),
+    ("change", "field", "expected"),
     [
-        (Wish(), "change", "missing; set one of"),
+        (Request(), "change", "missing; set one of"),
         (add("n5"), "add.address", 'give the address of n5 as "host:port"'),
         (replace("n9"), "replace.name", "'n9' is not a member; the members are n1, n2, n3, n4"),
         (drain("n9"), "name", "'n9' is not a member"),
         (remove("x" * 999), "name", f"'{'x' * 64}' is not a member"),
-        (Wish(copies=0), "copies", "0; the replication factor must be 1 to 7"),
-        (Wish(copies=8), "copies", "8; the replication factor must be 1 to 7"),
+        (Request(copies=0), "copies", "0; the replication factor must be 1 to 7"),
+        (Request(copies=8), "copies", "8; the replication factor must be 1 to 7"),
     ],
 )
-def test_invalid_change_is_rejected_with_the_field_name(wish: Wish, field: str, says: str) -> None:
-    with pytest.raises(InvalidRequest, match=says) as refused:
-        decide(cluster(), wish, view())
+def test_invalid_change_is_rejected_with_the_field_name(change: Request, field: str, expected: str) -> None:
+    with pytest.raises(InvalidRequest, match=expected) as refused:
+        decide(cluster(), change, view())
     assert refused.value.field == field
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "change",
     [add("", "h:1"), add("n4~2", "h:1"), add("n 5", "h:1"), add("n5", "nowhere"), add("x" * 99, "h:1")],
 )
-def test_node_with_an_invalid_name_or_address_is_not_invited(wish: Wish) -> None:
+def test_node_with_an_invalid_name_or_address_is_not_invited(change: Request) -> None:
     """Such a node could never join, and a name with a "~" suffix could collide with a replacement's name."""
     with pytest.raises(InvalidRequest):
-        decide(cluster(), wish, view())
+        decide(cluster(), change, view())
 
 
-@pytest.mark.parametrize("wish", [drain("n4", copies=8), remove("n4", copies=99)])
-def test_drain_and_remove_reject_a_replication_factor_above_the_maximum(wish: Wish) -> None:
+@pytest.mark.parametrize("change", [drain("n4", copies=8), remove("n4", copies=99)])
+def test_drain_and_remove_reject_a_replication_factor_above_the_maximum(change: Request) -> None:
     with pytest.raises(InvalidRequest):
-        decide(cluster(), wish, view())
+        decide(cluster(), change, view())
 
 
 # ---- accepted changes --------------------------------------------------------------------------------------
 
 
 def test_added_node_joins_immediately_or_when_it_starts() -> None:
-    """A waiting node joins at once. Any other node is invited, and joins when it presents its data directory."""
+    """A waiting node joins at once. Any other is invited, and joins when it presents its data directory."""
     known = cluster()
     joins = decide(known, add("n5"), view(waiting=["n5"]))
     assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will not lead any shard",))
     assert (joins.map.members[-1].uid, joins.map.members[-1].address) == ("new-disk-of-n5", "new-n5:1")
     invited = decide(known, add("n5", "h5:1"), view())
     assert invited.said == "n5 is invited: it joins when it starts"
-    come = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
-    assert (come.members[-1].uid, come.members[-1].address, come.members[-1].zone) == ("disk5", "h5:1", "x")
+    joined = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
+    assert (joined.members[-1].uid, joined.members[-1].address, joined.members[-1].zone) == (
+        "disk5",
+        "h5:1",
+        "x",
+    )
     for other in (
         members_pb2.Admission(name="n5", uid="other"),
         members_pb2.Admission(name="n6", uid="other"),
     ):
         with pytest.raises(ChangeRefused, match="no longer invited"):
-            admitted(come, other)
+            admitted(joined, other)
 
 
 def test_lost_node_is_replaced_by_a_new_data_dir_or_by_another_node() -> None:
@@ -200,8 +205,8 @@ def test_lost_node_is_replaced_by_a_new_data_dir_or_by_another_node() -> None:
     assert plans(later.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
     now = decide(known, replace("n4"), view(down, waiting=["n4"]))
     assert (now.said, now.map.members[-1].uid) == ("n4~2 replaces n4", "new-disk-of-n4")
-    by_newcomer = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
-    assert (by_newcomer.said, by_newcomer.map.members[-1].name) == ("n5 replaces n4", "n5")
+    by_new_node = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
+    assert (by_new_node.said, by_new_node.map.members[-1].name) == ("n5 replaces n4", "n5")
     drained = decide(known, drain("n3"), view()).map
     by_member = decide(drained, replace("n4", by="n3"), view(down))
     assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 replaces n4", HOLDS)
@@ -241,7 +246,7 @@ def test_removed_member_leaves_the_map_once_it_has_no_replicas() -> None:
 
 
 def test_replication_factor_above_the_node_count_is_accepted_with_a_warning() -> None:
-    decision = decide(cluster(), Wish(copies=5), view())
+    decision = decide(cluster(), Request(copies=5), view())
     assert (decision.map.copies, decision.said) == (5, "each shard gets 5 replicas")
     assert decision.warnings == ("there are only 4 nodes: add nodes to get more replicas",)
 
@@ -265,44 +270,45 @@ REPEATED = {
     ),
     "drain": (drain("n4"), view(), "n4 is already being drained"),
     "remove": (remove("n4"), view(), "n4 is already being removed"),
-    "copies": (Wish(copies=1), view(), "the replication factor is already 1"),
+    "copies": (Request(copies=1), view(), "the replication factor is already 1"),
 }
 
 
 @pytest.mark.parametrize("case", REPEATED)
 def test_repeated_change_is_idempotent(case: str) -> None:
     """An operator may repeat a request, or a node may retry it after a lost response."""
-    wish, seen, says = REPEATED[case]
-    first = decide(cluster(), wish, seen)
-    again = decide(first.map, wish, seen._replace(waiting={}))  # The waiting node has joined.
+    change, seen, expected = REPEATED[case]
+    first = decide(cluster(), change, seen)
+    again = decide(first.map, change, seen._replace(waiting={}))  # The waiting node has joined.
     assert again.map is first.map
-    assert says in again.said
+    assert expected in again.said
 
 
 NAMES = st.sampled_from(["n1", "n2", "n3", "n4", "n5"])
-WISHES = st.one_of(
+REQUESTS = st.one_of(
     st.builds(lambda name: add(name, f"{name}:9"), NAMES),
     st.builds(add, NAMES),
     st.builds(replace, NAMES, st.just("") | NAMES),
     st.builds(drain, NAMES, st.integers(0, 5)),
     st.builds(remove, NAMES, st.integers(0, 5)),
-    st.builds(lambda copies: Wish(copies=copies), st.integers(1, 7)),
+    st.builds(lambda copies: Request(copies=copies), st.integers(1, 7)),
 )
 
 
 @given(
-    st.integers(1, 4), st.lists(st.tuples(WISHES, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12)
+    st.integers(1, 4),
+    st.lists(st.tuples(REQUESTS, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12),
 )
 def test_map_stays_valid_after_any_sequence_of_changes(
-    nodes: int, steps: list[tuple[Wish, set[str], list[str]]]
+    nodes: int, steps: list[tuple[Request, set[str], list[str]]]
 ) -> None:
     """Each change increments the epoch, some member can always host shards, and no member name is reused."""
     known = cluster(nodes)
     seen = set(plans(known))
     there = set(plans(known))
-    for wish, down, waiting in steps:
+    for change, down, waiting in steps:
         try:
-            following = decide(known, wish, view(sorted(down), waiting)).map
+            following = decide(known, change, view(sorted(down), waiting)).map
         except (ChangeRefused, InvalidRequest):
             continue
         assert following.epoch == known.epoch + (following is not known)

@@ -172,7 +172,7 @@ def test_new_cluster_moves_no_replicas(nodes: int, shards: int, wanted: int) -> 
 
 
 @given(st.integers(1, 6), st.integers(1, 20), st.integers(1, 5), ORDERS)
-def test_only_moves_to_the_new_member_follow_a_join(
+def test_join_moves_replicas_only_to_the_new_member(
     nodes: int, shards: int, wanted: int, order: list[int]
 ) -> None:
     before = cluster([""] * nodes, shards, wanted)

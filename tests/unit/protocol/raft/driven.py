@@ -161,7 +161,7 @@ class DrivenRaft:
         return [entry.term for entry in self.log.slice(self.log.first_index, 1 << 60)]
 
 
-def led(terms: tuple[int, ...] = (), term: int = 0, now: float = 100.0, **options: Any) -> DrivenRaft:
+def new_leader(terms: tuple[int, ...] = (), term: int = 0, now: float = 100.0, **options: Any) -> DrivenRaft:
     """Return a leader that has just been elected in `term + 1`, and whose first entry is not yet durable."""
     raft = DrivenRaft(terms, term, now=now, **options)
     raft.deadline = now
@@ -178,13 +178,13 @@ def led(terms: tuple[int, ...] = (), term: int = 0, now: float = 100.0, **option
 
 def committed_in_term(now: float = 100.0, **options: Any) -> DrivenRaft:
     """Return a leader whose first entry is committed."""
-    raft = led(now=now, **options)
+    raft = new_leader(now=now, **options)
     raft.write(now)
-    take(raft, "b", now)
+    next_append(raft, "b", now)
     raft.result("b", raft.log.last_index, now=now)
     return raft
 
 
-def take(raft: DrivenRaft, peer: str, now: float = 100.0) -> replication_pb2.ShardAppend | None:
+def next_append(raft: DrivenRaft, peer: str, now: float = 100.0) -> replication_pb2.ShardAppend | None:
     """Return the leader's next append for `peer`, if there is one."""
     return leader.next_append(raft.core, peer, now)

@@ -12,7 +12,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration, Configurations
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.types import Entry
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, take
+from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, next_append
 
 GROUPS = st.lists(st.sampled_from("abcdefg"), min_size=1, unique=True).map(tuple)
 CONFIGURATIONS = st.builds(
@@ -149,7 +149,7 @@ def test_joint_configuration_commits_only_with_both_majorities() -> None:
     for peer in "bcfd":
         assert raft.commit == commit
         assert not leader.may_configure(raft.core)
-        take(raft, peer)
+        next_append(raft, peer)
         raft.result(peer, index)
     assert raft.commit == index
     assert leader.may_configure(raft.core)

@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import election_pb2
 from kvapi.v1.failure_detection_pb2 import ShardLead
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, led
+from tests.unit.protocol.raft.driven import DrivenRaft, new_leader
 
 
 def test_election_timeout_starts_a_pre_vote() -> None:
@@ -221,7 +221,7 @@ def test_leadership_transfer_overrides_leader_stickiness() -> None:
 
 def test_leader_rejects_vote_requests_except_for_a_transfer() -> None:
     """Check-quorum, and not a candidate, decides when the leader steps down."""
-    raft = led()
+    raft = new_leader()
     response = raft.ask_vote("c", 9)
     assert (response.granted, raft.role, raft.term) == (False, Role.LEADER, 1)
     assert raft.ask_vote("c", 9, transfer=True).granted
@@ -273,7 +273,7 @@ def test_single_voter_leads_once_its_vote_is_durable() -> None:
 
 @pytest.mark.parametrize("condition", ["stalled", "full", "learner"])
 def test_replica_that_cannot_lead_does_not_campaign(condition: str) -> None:
-    """A learner, or a replica with a stalled or full disk, ignores both its election timeout and TimeoutNow."""
+    """A learner, or a replica with a stalled or full disk, ignores its election timeout and TimeoutNow."""
     raft = DrivenRaft(term=1, voters="bcd" if condition == "learner" else "abc")
     if condition == "stalled":
         raft.on_disk_stalled(True, 100.0)

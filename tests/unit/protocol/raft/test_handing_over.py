@@ -9,7 +9,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.types import Entry
-from tests.unit.protocol.raft.driven import COMMAND, DrivenRaft, committed_in_term, led, take
+from tests.unit.protocol.raft.driven import COMMAND, DrivenRaft, committed_in_term, new_leader, next_append
 
 
 def test_transfer_to_a_lagging_target_times_out_after_a_quarter_election_timeout() -> None:
@@ -37,7 +37,7 @@ def test_transfer_waits_longer_once_timeout_now_is_sent() -> None:
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 2, now=100.15)
     assert [to for to, _ in raft.sent()] == ["b"]
     raft.on_time(100.949)
@@ -47,7 +47,7 @@ def test_transfer_waits_longer_once_timeout_now_is_sent() -> None:
     assert (raft.role, raft.transfer) == (Role.LEADER, None)
 
 
-@pytest.mark.parametrize(("to", "term", "goes_on"), [("b", 1, True), ("c", 1, False), ("b", 0, False)])
+@pytest.mark.parametrize(("to", "term", "is_aborted"), [("b", 1, True), ("c", 1, False), ("b", 0, False)])
 def test_refusal_aborts_only_the_matching_transfer(to: str, term: int, is_aborted: bool) -> None:
     """The leader accepts writes again, but does not regain its lease because TimeoutNow may have been
     received.
@@ -104,15 +104,15 @@ def test_timeout_now_is_accepted_once_per_term() -> None:
 
 
 @pytest.mark.parametrize(
-    ("entries", "size", "close"), [(999, 100, True), (1_000, 100, False), (3, 500_000, False)]
+    ("entries", "size", "caught_up"), [(999, 100, True), (1_000, 100, False), (3, 500_000, False)]
 )
 def test_follower_is_caught_up_if_one_append_covers_its_lag(entries: int, size: int, caught_up: bool) -> None:
     """A transfer blocks writes until the target has every entry, so the lag must be small in count and in
     bytes.
     """
-    raft = led(voters="cab", me="a")
+    raft = new_leader(voters="cab", me="a")
     raft.write()
-    take(raft, "c")
+    next_append(raft, "c")
     raft.result("c", 1)
     raft.log.append([Entry(2 + number, 1, COMMAND, bytes(size)) for number in range(entries)])
     assert leader.is_close(raft.core, "c") == caught_up
@@ -124,12 +124,12 @@ def test_follower_is_caught_up_if_one_append_covers_its_lag(entries: int, size: 
 
 def test_follower_that_lacks_compacted_entries_is_not_caught_up() -> None:
     """The entries were sent and then compacted, so the check must not try to read them from the log."""
-    raft = led(voters="cab", me="a")
+    raft = new_leader(voters="cab", me="a")
     raft.write()
-    take(raft, "c")
+    next_append(raft, "c")
     raft.result("c", 1)
     raft.log.append([Entry(2 + number, 1, COMMAND, b"large") for number in range(3)])
-    take(raft, "c")
+    next_append(raft, "c")
     raft.write()
     raft.log.compact(3)
     assert raft.progress["c"].mode is Mode.REPLICATE

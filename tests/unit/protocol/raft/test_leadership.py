@@ -14,7 +14,7 @@ from kvapi.v1.cluster_pb2 import (
 )
 from kvnode.protocol.raft.leader_history import Leadership, without_leader
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, led, take
+from tests.unit.protocol.raft.driven import DrivenRaft, new_leader, next_append
 
 
 def own_leaderships(raft: DrivenRaft) -> list[Leadership]:
@@ -34,7 +34,7 @@ def win(raft: DrivenRaft, now: float) -> None:
 def commit(raft: DrivenRaft, now: float) -> None:
     """Commit the leader's log by making it durable locally and on b."""
     raft.write(now)
-    take(raft, "b", now)
+    next_append(raft, "b", now)
     raft.result("b", raft.log.last_index, now=now)
 
 
@@ -133,7 +133,7 @@ def test_previous_leader_is_remembered_across_a_failed_election() -> None:
 
 
 def test_reelected_leader_counts_leaderless_time_from_its_last_quorum() -> None:
-    raft = led(now=100.0)
+    raft = new_leader(now=100.0)
     commit(raft, 100.1)
     raft.ack("b", 1, sent_at=105.0, now=105.01)
     raft.on_time(107.0)
@@ -186,7 +186,7 @@ def test_voters_and_the_old_leader_record_a_transfer_as_the_cause() -> None:
     assert voter.ask_vote("c", 2, now=101.2, transfer=True).granted
     voter.heartbeat("c", 2, now=101.3)
     assert voter.out_leaderships[1:] == [Leadership(2, "c", "b", 101.2, 101.3, LEADERSHIP_CAUSE_TRANSFER)]
-    old = led(now=100.0)
+    old = new_leader(now=100.0)
     commit(old, 100.1)
     assert old.ask_vote("c", 2, now=101.2, transfer=True).granted
     old.heartbeat("c", 2, now=101.3)

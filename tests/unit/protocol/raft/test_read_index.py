@@ -7,24 +7,24 @@ from typing import Any
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, led, take
+from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, new_leader, next_append
 
 
 def test_read_waits_for_the_first_commit_of_the_term() -> None:
-    """Until that commit, the leader may not know what its predecessor acknowledged (invariant 3)."""
-    raft = led((1, 1), term=1, commit=1)
+    """Before that commit, the leader may not know what its predecessor acknowledged (invariant 3)."""
+    raft = new_leader((1, 1), term=1, commit=1)
     leader.on_read(raft.core, "read", 100.0)
     leader.on_round_started(raft.core, 5)
     raft.ack("b", 5, 100.0, 100.1)
     assert raft.reads_out() == []
     raft.write()
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 3)
     assert raft.reads_out() == [("read", 3)]
 
 
 def test_read_is_released_by_a_round_that_starts_after_it() -> None:
-    """A round that started before the read does not prove that the replica still led when the read arrived."""
+    """A round that started earlier does not prove that the replica still led when the read arrived."""
     raft = committed_in_term()
     leader.on_round_started(raft.core, 5)
     leader.on_read(raft.core, "read", 100.0)
@@ -59,7 +59,7 @@ def test_read_index_is_the_commit_index_at_arrival() -> None:
     leader.on_read(raft.core, "read", 100.0)
     leader.propose(raft.core, [b""], 100.0)
     raft.write()
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 2)
     leader.on_round_started(raft.core, 1)
     raft.ack("b", 1, 100.0, 100.1)
@@ -88,10 +88,10 @@ def test_round_acknowledged_by_a_minority_releases_no_read() -> None:
 
 def committed_in_term_of_five() -> DrivenRaft:
     """Return a leader of five voters whose first entry is committed."""
-    raft = led(voters="abcde")
+    raft = new_leader(voters="abcde")
     raft.write()
     for peer in "bc":
-        take(raft, peer)
+        next_append(raft, peer)
         raft.result(peer, 1)
     return raft
 
@@ -127,7 +127,7 @@ def lease_holder(**options: Any) -> DrivenRaft:
 
 
 def test_lease_runs_from_the_send_time_and_expires_before_leader_stickiness() -> None:
-    """The lease lasts 0.8 s minus the drift from sending. Stickiness lasts 0.8 s plus the drift from receipt."""
+    """The lease lasts 0.8 s minus drift from sending. Stickiness lasts 0.8 s plus drift from receipt."""
     raft = lease_holder()
     assert leader.holds_lease(raft.core, 110.791)
     assert not leader.holds_lease(raft.core, 110.793)
@@ -143,15 +143,15 @@ def test_lease_is_disabled_by_default() -> None:
 
 
 def test_lease_serves_no_read_before_the_first_commit_of_the_term() -> None:
-    """The lease rules out other leaders, but does not prove that this leader knows the latest commit index."""
-    raft = led(leader_lease=True)
+    """The lease rules out other leaders, but this leader may not yet know the latest commit index."""
+    raft = new_leader(leader_lease=True)
     raft.ack("b", 1, sent_at=100.0, now=100.1)
     leader.on_read(raft.core, "read", 100.1)
     assert raft.reads_out() == []
 
 
 def test_lease_needs_recent_acks_from_a_majority() -> None:
-    raft = led(voters="abcde", leader_lease=True)
+    raft = new_leader(voters="abcde", leader_lease=True)
     raft.ack("b", 1, sent_at=110.0, now=110.1)
     assert not leader.holds_lease(raft.core, 110.2)
     raft.ack("c", 1, sent_at=110.0, now=110.1)

@@ -1,4 +1,4 @@
-"""Tests of Raft log replication, commitment and snapshots (Ongaro 2014, sections 3.5 and 3.6, and chapter 5)."""
+"""Tests of Raft replication, commitment and snapshots (Ongaro 2014, sections 3.5 and 3.6, chapter 5)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
-from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, led, take
+from tests.unit.protocol.raft.driven import DrivenRaft, committed_in_term, new_leader, next_append
 
 # ---- the follower ------------------------------------------------------------------------------------------
 
@@ -116,7 +116,7 @@ def test_two_leaders_in_one_term_violate_an_invariant() -> None:
     with pytest.raises(InvariantViolated):
         raft.append("c", 1, (0, 0))
     with pytest.raises(InvariantViolated):
-        led().append("b", 1, (0, 0))
+        new_leader().append("b", 1, (0, 0))
 
 
 def test_heartbeat_is_accepted_only_once_its_term_is_durable() -> None:
@@ -146,14 +146,14 @@ def test_recovered_commit_index_is_clamped_to_the_log() -> None:
 
 def test_new_leader_appends_an_entry_of_its_own_term() -> None:
     """Committing this entry also commits the entries of earlier terms (section 3.6.2)."""
-    raft = led((1, 1), term=1)
+    raft = new_leader((1, 1), term=1)
     assert (raft.term, raft.log_terms(), raft.term_start_index, raft.commit) == (2, [1, 1, 2], 3, 0)
 
 
 def test_leader_counts_its_own_entry_only_once_durable() -> None:
     """One follower and a leader that has not synced are not a majority of three (invariant 2)."""
-    raft = led()
-    take(raft, "b")
+    raft = new_leader()
+    next_append(raft, "b")
     raft.result("b", 1)
     assert raft.commit == 0
     raft.write()
@@ -161,18 +161,18 @@ def test_leader_counts_its_own_entry_only_once_durable() -> None:
 
 
 def test_leader_commits_through_followers_but_applies_only_durable_entries() -> None:
-    raft = led()
+    raft = new_leader()
     for peer in "bc":
-        take(raft, peer)
+        next_append(raft, peer)
         raft.result(peer, 1)
     assert (raft.commit, raft.applicable) == (1, 0)
 
 
 def test_entry_of_an_older_term_on_a_majority_is_not_committed() -> None:
     """An older entry is committed only through an entry of the leader's own term (figure 3.7)."""
-    raft = led((1, 1), term=1)
+    raft = new_leader((1, 1), term=1)
     raft.write()
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 2)
     assert raft.commit == 0
     raft.result("b", 3)
@@ -181,18 +181,18 @@ def test_entry_of_an_older_term_on_a_majority_is_not_committed() -> None:
 
 @pytest.mark.parametrize("acked", [(5,), (5, 5), (0, 5)])
 def test_commit_with_five_voters_needs_three_replicas(acked: tuple[int, ...]) -> None:
-    raft = led(voters="abcde")
+    raft = new_leader(voters="abcde")
     leader.propose(raft.core, [b""] * 4, 100.0)
     raft.write()
     for peer, index in zip("bc", acked, strict=False):
-        take(raft, peer)
+        next_append(raft, peer)
         if index:
             raft.result(peer, index)
     assert raft.commit == (5 if acked == (5, 5) else 0)
 
 
 def test_leader_ignores_append_results_from_older_terms_and_non_members() -> None:
-    raft = led(term=3)
+    raft = new_leader(term=3)
     raft.write()
     raft.on_append_result("b", replication_pb2.ShardAppendResult(term=3, success=True, index=1), 100.0)
     raft.result("z", 1)
@@ -201,41 +201,41 @@ def test_leader_ignores_append_results_from_older_terms_and_non_members() -> Non
 
 def test_append_result_with_a_higher_term_deposes_the_leader() -> None:
     """This is the rule for all servers in figure 3.1."""
-    raft = led()
+    raft = new_leader()
     raft.on_append_result("b", replication_pb2.ShardAppendResult(term=9), 100.0)
     assert (raft.role, raft.term, raft.progress) == (Role.FOLLOWER, 9, {})
 
 
 def test_rejected_probe_backs_up_by_the_hint_and_ignores_stale_rejections() -> None:
     """A rejection belongs to the current probe only if it carries that probe's previous index."""
-    raft = led((1, 1, 1, 3, 3), term=3)
-    append = take(raft, "b")
+    raft = new_leader((1, 1, 1, 3, 3), term=3)
+    append = next_append(raft, "b")
     assert append is not None
     assert append.previous_index == 5
     raft.result("b", 4, success=False, hint_index=1, hint_term=1)
     assert raft.progress["b"].next == 6
     raft.result("b", 5, success=False, hint_index=4, hint_term=2)
     assert raft.progress["b"].next == 4
-    append = take(raft, "b")
+    append = next_append(raft, "b")
     assert append is not None
     assert (append.previous_index, [e.term for e in append.entries]) == (3, [3, 3, 4])
 
 
 def test_probe_mode_sends_one_append_until_a_response_or_timeout() -> None:
-    raft = led()
-    assert take(raft, "b") is not None
-    assert take(raft, "b") is None
+    raft = new_leader()
+    assert next_append(raft, "b") is not None
+    assert next_append(raft, "b") is None
     raft.on_time(100.6)
     assert "b" in raft.append_wanted
-    assert take(raft, "b", 100.6) is not None
+    assert next_append(raft, "b", 100.6) is not None
 
 
 def test_replicate_mode_pipelines_appends() -> None:
     raft = committed_in_term()
     leader.propose(raft.core, [b"1"], 100.0)
-    first = take(raft, "b")
+    first = next_append(raft, "b")
     leader.propose(raft.core, [b"2"], 100.0)
-    second = take(raft, "b")
+    second = next_append(raft, "b")
     assert first is not None
     assert second is not None
     assert (first.previous_index, second.previous_index) == (1, 2)
@@ -244,60 +244,60 @@ def test_replicate_mode_pipelines_appends() -> None:
 def test_replicate_mode_limits_the_entries_in_flight() -> None:
     raft = committed_in_term(append_ahead_entries_max=2, append_size_bytes_max=1)
     leader.propose(raft.core, [b"x"] * 9, 100.0)
-    sent = [append for _ in range(9) if (append := take(raft, "b")) is not None and append.entries]
+    sent = [append for _ in range(9) if (append := next_append(raft, "b")) is not None and append.entries]
     assert len(sent) == 2
     raft.result("b", 3)
-    assert (take(raft, "b") or sent[0]).entries
+    assert (next_append(raft, "b") or sent[0]).entries
 
 
 def test_failed_append_restarts_probing_from_the_match_index() -> None:
     """The appends in flight may have been lost."""
     raft = committed_in_term()
     leader.propose(raft.core, [b"1", b"2"], 100.0)
-    take(raft, "b")
+    next_append(raft, "b")
     leader.on_append_failed(raft.core, "b", 100.0)
     assert (raft.progress["b"].mode, raft.progress["b"].next) == (Mode.PROBE, 2)
-    assert take(raft, "b", 100.01) is None
-    assert take(raft, "b", 100.06) is not None
+    assert next_append(raft, "b", 100.01) is None
+    assert next_append(raft, "b", 100.06) is not None
 
 
 @pytest.mark.parametrize("how", ["broken", "full"])
 def test_failed_probe_does_not_trigger_a_snapshot(how: str) -> None:
     """A new leader's match index is 0, so falling back to it would reach the compacted prefix needlessly."""
-    raft = led((1, 1, 1), term=1, commit=3)
+    raft = new_leader((1, 1, 1), term=1, commit=3)
     raft.log.compact(2)
-    assert take(raft, "c") is not None
+    assert next_append(raft, "c") is not None
     if how == "broken":
         leader.on_append_failed(raft.core, "c", 100.0)
     else:
         raft.result("c", 0, success=False, out_of_space=1)
-    assert take(raft, "c", 101.0) is not None
+    assert next_append(raft, "c", 101.0) is not None
     assert (raft.progress["c"].mode, raft.out_snapshot_to) == (Mode.PROBE, [])
 
 
 def test_follower_whose_next_entry_is_compacted_gets_a_snapshot() -> None:
     """Only one snapshot is in flight at a time, and appends resume after it succeeds (chapter 5)."""
-    raft = led((1, 1, 1), term=1, commit=3)
+    raft = new_leader((1, 1, 1), term=1, commit=3)
     raft.write()
     raft.log.compact(3)
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 3, success=False, hint_index=1, hint_term=1)
-    assert take(raft, "b") is None
+    assert next_append(raft, "b") is None
     assert (raft.progress["b"].mode, raft.out_snapshot_to) == (Mode.SNAPSHOT, ["b"])
-    assert take(raft, "b") is None
+    assert next_append(raft, "b") is None
     leader.on_snapshot_done(raft.core, "b", 3, False, 100.0)
-    assert take(raft, "b", 100.1) is None
-    assert take(raft, "b", 101.0) is None
+    assert next_append(raft, "b", 100.1) is None
+    assert next_append(raft, "b", 101.0) is None
     assert raft.out_snapshot_to == ["b", "b"]
     leader.on_snapshot_done(raft.core, "b", 3, True, 101.0)
-    append = take(raft, "b", 101.0)
+    append = next_append(raft, "b", 101.0)
     assert append is not None
     assert (append.previous_index, raft.progress["b"].match) == (3, 3)
 
 
 def test_appends_in_flight_can_make_a_snapshot_unnecessary() -> None:
     """The follower catches up and returns to REPLICATE, and the snapshot's later failure changes nothing."""
-    raft = led((1, 1, 1), term=1, commit=3)
+    raft = new_leader((1, 1, 1), term=1, commit=3)
     raft.write()
     raft.log.compact(3)
     raft.progress["b"].mode = Mode.SNAPSHOT
@@ -371,7 +371,7 @@ def test_transfer_sends_timeout_now_only_once_the_target_has_every_entry() -> No
     leader.propose(raft.core, [b"1"], 100.0)
     assert leader.start_transfer(raft.core, "b", 100.0)
     assert raft.sent() == []
-    take(raft, "b")
+    next_append(raft, "b")
     raft.result("b", 2)
     assert [(to, type(m).__name__, m.term) for to, m in raft.sent()] == [("b", "TimeoutNowRequest", 1)]
     raft.result("b", 2)
@@ -390,9 +390,9 @@ def test_stalled_transfer_times_out() -> None:
 
 def test_leadership_moves_to_the_preferred_leader_once_it_stays_healthy() -> None:
     """The waiting period restarts whenever the preferred leader is unhealthy."""
-    raft = led(voters="cab", me="a")
+    raft = new_leader(voters="cab", me="a")
     raft.write()
-    take(raft, "c")
+    next_append(raft, "c")
     raft.result("c", 1)
     for now, healthy in ((100.0, True), (104.0, True), (104.5, False), (105.5, True), (110.0, True)):
         leader.maybe_rebalance(raft.core, healthy, now)

@@ -14,7 +14,7 @@ NO_VOTERS = replication_pb2.Command(configure=Configuration(()).to_command()).Se
 
 
 @pytest.mark.parametrize(
-    "one",
+    "message",
     [
         append((3, 2)),
         append((3, 2), 3, 3),
@@ -25,14 +25,14 @@ NO_VOTERS = replication_pb2.Command(configure=Configuration(()).to_command()).Se
         append((3, 2), 3, kind=ENTRY_CONFIGURATION, data=CONFIGURE),
     ],
 )
-def test_valid_append_is_accepted(one: replication_pb2.ShardAppend) -> None:
-    """An append is valid even if it starts beyond the end of the log or conflicts with uncommitted entries."""
-    raft = follower(commit=0 if one.term == 9 else 2)
-    assert validation.validate_append(raft, one) is None
+def test_valid_append_is_accepted(message: replication_pb2.ShardAppend) -> None:
+    """An append is valid even if it starts beyond the log's end or conflicts with uncommitted entries."""
+    raft = follower(commit=0 if message.term == 9 else 2)
+    assert validation.validate_append(raft, message) is None
 
 
 @pytest.mark.parametrize(
-    ("one", "says"),
+    ("message", "reason"),
     [
         (append((1, 1), 3), "entry 2 is committed here with term 2, not 3"),
         (append((2, 1)), "entry 2 is committed here"),
@@ -48,9 +48,9 @@ def test_valid_append_is_accepted(one: replication_pb2.ShardAppend) -> None:
         (append((3, 2), 3, data=b""), "not a command"),
     ],
 )
-def test_invalid_append_is_rejected_with_a_reason(one: replication_pb2.ShardAppend, says: str) -> None:
+def test_invalid_append_is_rejected_with_a_reason(message: replication_pb2.ShardAppend, reason: str) -> None:
     """These appends would truncate committed entries, describe an impossible log, or fail to apply."""
-    assert says in (validation.validate_append(follower(), one) or "")
+    assert reason in (validation.validate_append(follower(), message) or "")
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_inconsistent_or_empty_configuration_entry_is_rejected(kind: int, data: 
 
 
 @pytest.mark.parametrize(
-    ("sender", "term", "says"),
+    ("sender", "term", "reason"),
     [
         ("n2", 3, "n3 leads shard 0 in term 3"),
         ("n2", 2**63, "too far ahead"),
@@ -70,9 +70,9 @@ def test_inconsistent_or_empty_configuration_entry_is_rejected(kind: int, data: 
     ],
 )
 def test_second_leader_or_unreachable_term_is_rejected_with_a_reason(
-    sender: str, term: int, says: str
+    sender: str, term: int, reason: str
 ) -> None:
-    assert says in (validation.validate_leader(follower(leader="n3"), sender, term) or "")
+    assert reason in (validation.validate_leader(follower(leader="n3"), sender, term) or "")
 
 
 def test_current_newer_and_stale_leaders_pass_validation() -> None:
