@@ -1,4 +1,4 @@
-"""What operators may change: what is refused, in which words, and that everything may be said twice."""
+"""Tests of membership changes: which are rejected, with which messages, and that all are idempotent."""
 
 from __future__ import annotations
 
@@ -33,51 +33,51 @@ from kvnode.protocol.placement.cluster_map import (
 )
 
 SHARDS = 4
-Wish = cluster_pb2.ChangeMembersRequest
+Request = cluster_pb2.ChangeMembersRequest
 
 
 def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
-    """Of n1, n2, …"""
-    founders = {
+    """Return the initial map of a cluster of n1, n2, …"""
+    initial_members = {
         f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)
     }
-    return found(founders, SHARDS, wanted, 7, 1)
+    return found(initial_members, SHARDS, wanted, 7, 1)
 
 
 def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> LivenessView:
-    """All members answer but those; some nodes wait to be taken in."""
+    """Return a view in which all members but `down` are live, and the nodes in `waiting` want to join."""
     names = frozenset(f"n{number}" for number in range(1, members + 1)) - frozenset(down)
     return LivenessView(
         names, {name: JoinCandidate(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting}
     )
 
 
-def add(name: str, address: str = "") -> Wish:
-    return Wish(add=cluster_pb2.AddNode(name=name, address=address))
+def add(name: str, address: str = "") -> Request:
+    return Request(add=cluster_pb2.AddNode(name=name, address=address))
 
 
-def replace(name: str, by: str = "") -> Wish:
-    return Wish(replace=cluster_pb2.ReplaceNode(name=name, by=by))
+def replace(name: str, by: str = "") -> Request:
+    return Request(replace=cluster_pb2.ReplaceNode(name=name, by=by))
 
 
-def drain(name: str, copies: int = 0) -> Wish:
-    return Wish(drain=cluster_pb2.DrainNode(name=name, copies=copies))
+def drain(name: str, copies: int = 0) -> Request:
+    return Request(drain=cluster_pb2.DrainNode(name=name, copies=copies))
 
 
-def remove(name: str, copies: int = 0) -> Wish:
-    return Wish(remove=cluster_pb2.RemoveNode(name=name, copies=copies))
+def remove(name: str, copies: int = 0) -> Request:
+    return Request(remove=cluster_pb2.RemoveNode(name=name, copies=copies))
 
 
 def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
-    """Of each member."""
+    """Return each member's plan by name."""
     return {member.name: member.plan for member in known.members}
 
 
-# ---- what is refused --------------------------------------------------------------------------------------------------------
+# ---- rejected changes --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("nodes", "wanted", "wish", "down", "says"),
+    ("nodes", "wanted", "change", "down", "expected"),
     [
         (
             3,
@@ -111,7 +111,8 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
             3,
             drain("n3"),
             (),
-            "3 replicas need 3 nodes, but only 2 would be left: add a node first, or pass --replication-factor 1",
+            "3 replicas need 3 nodes, but only 2 would be left: "
+            "add a node first, or pass --replication-factor 1",
         ),
         (
             3,
@@ -129,73 +130,74 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
         ),
     ],
 )
-def test_change_that_can_never_come_true_is_refused_with_what_to_do(
-    nodes: int, wanted: int, wish: Wish, down: tuple[str, ...], says: str
+def test_change_that_cannot_complete_is_rejected_with_advice(
+    nodes: int, wanted: int, change: Request, down: tuple[str, ...], expected: str
 ) -> None:
-    """At once: nothing begins that would hang."""
-    with pytest.raises(ChangeRefused, match=says):
-        decide(cluster(nodes, wanted), wish, view(down))
+    with pytest.raises(ChangeRefused, match=expected):
+        decide(cluster(nodes, wanted), change, view(down))
 
 
 @pytest.mark.parametrize(
-    ("wish", "field", "says"),
+    ("change", "field", "expected"),
     [
-        (Wish(), "change", "missing; set one of"),
+        (Request(), "change", "missing; set one of"),
         (add("n5"), "add.address", 'give the address of n5 as "host:port"'),
         (replace("n9"), "replace.name", "'n9' is not a member; the members are n1, n2, n3, n4"),
         (drain("n9"), "name", "'n9' is not a member"),
         (remove("x" * 999), "name", f"'{'x' * 64}' is not a member"),
-        (Wish(copies=0), "copies", "0; the replication factor must be 1 to 7"),
-        (Wish(copies=8), "copies", "8; the replication factor must be 1 to 7"),
+        (Request(copies=0), "copies", "0; the replication factor must be 1 to 7"),
+        (Request(copies=8), "copies", "8; the replication factor must be 1 to 7"),
     ],
 )
-def test_change_that_means_nothing_is_refused_with_its_field(wish: Wish, field: str, says: str) -> None:
-    """A mistake in the request, whatever the cluster does."""
-    with pytest.raises(InvalidRequest, match=says) as refused:
-        decide(cluster(), wish, view())
+def test_invalid_change_is_rejected_with_the_field_name(change: Request, field: str, expected: str) -> None:
+    with pytest.raises(InvalidRequest, match=expected) as refused:
+        decide(cluster(), change, view())
     assert refused.value.field == field
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "change",
     [add("", "h:1"), add("n4~2", "h:1"), add("n 5", "h:1"), add("n5", "nowhere"), add("x" * 99, "h:1")],
 )
-def test_node_that_no_configuration_can_describe_is_not_invited(wish: Wish) -> None:
-    """It could never come; and a name that says which life it is could come a second time."""
+def test_node_with_an_invalid_name_or_address_is_not_invited(change: Request) -> None:
+    """Such a node could never join, and a name with a "~" suffix could collide with a replacement's name."""
     with pytest.raises(InvalidRequest):
-        decide(cluster(), wish, view())
+        decide(cluster(), change, view())
 
 
-@pytest.mark.parametrize("wish", [drain("n4", copies=8), remove("n4", copies=99)])
-def test_node_does_not_go_with_more_copies_than_a_shard_can_have(wish: Wish) -> None:
-    """The same bound as for copies by themselves."""
+@pytest.mark.parametrize("change", [drain("n4", copies=8), remove("n4", copies=99)])
+def test_drain_and_remove_reject_a_replication_factor_above_the_maximum(change: Request) -> None:
     with pytest.raises(InvalidRequest):
-        decide(cluster(), wish, view())
+        decide(cluster(), change, view())
 
 
-# ---- what is decided --------------------------------------------------------------------------------------------------------
+# ---- accepted changes --------------------------------------------------------------------------------------
 
 
-def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
-    """One that waits is a member at once; another one is invited, and becomes one with its data directory."""
+def test_added_node_joins_immediately_or_when_it_starts() -> None:
+    """A waiting node joins at once. Any other is invited, and joins when it presents its data directory."""
     known = cluster()
     joins = decide(known, add("n5"), view(waiting=["n5"]))
     assert (joins.said, joins.warnings) == ("n5 joins", ("5 nodes, 4 shards: 1 will not lead any shard",))
     assert (joins.map.members[-1].uid, joins.map.members[-1].address) == ("new-disk-of-n5", "new-n5:1")
     invited = decide(known, add("n5", "h5:1"), view())
     assert invited.said == "n5 is invited: it joins when it starts"
-    come = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
-    assert (come.members[-1].uid, come.members[-1].address, come.members[-1].zone) == ("disk5", "h5:1", "x")
+    joined = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
+    assert (joined.members[-1].uid, joined.members[-1].address, joined.members[-1].zone) == (
+        "disk5",
+        "h5:1",
+        "x",
+    )
     for other in (
         members_pb2.Admission(name="n5", uid="other"),
         members_pb2.Admission(name="n6", uid="other"),
     ):
         with pytest.raises(ChangeRefused, match="no longer invited"):
-            admitted(come, other)
+            admitted(joined, other)
 
 
-def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
-    """The new data directory has a name of its own: the old one must never be taken for it."""
+def test_lost_node_is_replaced_by_a_new_data_dir_or_by_another_node() -> None:
+    """A new data directory gets a new member name, so that it is never confused with the old one."""
     known = cluster()
     down = ["n4"]
     later = decide(known, replace("n4"), view(down))
@@ -203,21 +205,21 @@ def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
     assert plans(later.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
     now = decide(known, replace("n4"), view(down, waiting=["n4"]))
     assert (now.said, now.map.members[-1].uid) == ("n4~2 replaces n4", "new-disk-of-n4")
-    by_newcomer = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
-    assert (by_newcomer.said, by_newcomer.map.members[-1].name) == ("n5 replaces n4", "n5")
+    by_new_node = decide(known, replace("n4", by="n5"), view(down, waiting=["n5"]))
+    assert (by_new_node.said, by_new_node.map.members[-1].name) == ("n5 replaces n4", "n5")
     drained = decide(known, drain("n3"), view()).map
     by_member = decide(drained, replace("n4", by="n3"), view(down))
     assert (by_member.said, plans(by_member.map)["n3"]) == ("n3 replaces n4", HOLDS)
 
 
-def test_lost_node_that_is_replaced_by_itself_gets_another_life() -> None:
-    """As if no other had been named: its own name says who comes, not that it is there still."""
+def test_replacing_a_node_by_its_own_name_creates_a_new_member() -> None:
+    """Passing the node's own name as `by` is the same as omitting `by`."""
     decision = decide(cluster(), replace("n4", by="n4"), view(["n4"], waiting=["n4"]))
     assert plans(decision.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
 
 
-def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> None:
-    """Another new directory waits under the same name; before it does the wish is only a repeated one."""
+def test_replacement_that_is_lost_before_it_gets_replicas_can_be_replaced() -> None:
+    """The request counts as a duplicate until another new data directory waits under the same name."""
     once = decide(cluster(), replace("n4"), view(["n4"], waiting=["n4"])).map
     down = ["n4", "n4~2"]
     assert decide(once, replace("n4"), view(down)).said == "n4 is already being replaced"
@@ -227,8 +229,8 @@ def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> 
     assert plans(again.map)["n4~2"] == REMOVE
 
 
-def test_member_that_shall_go_is_forgotten_once_it_holds_nothing() -> None:
-    """One that is drained stays a member, and may take shards again."""
+def test_removed_member_leaves_the_map_once_it_has_no_replicas() -> None:
+    """A drained member stays in the map and can be added again."""
     known = decide(cluster(), remove("n4"), view()).map
     assert departed(known, "n4") is known
     for number, shard in enumerate(known.shards):
@@ -243,14 +245,13 @@ def test_member_that_shall_go_is_forgotten_once_it_holds_nothing() -> None:
     assert decide(drained, add("n3"), view()).said == "n3 takes shards again"
 
 
-def test_copies_wanted_may_be_more_than_there_are_nodes_for() -> None:
-    """The wish stays, and the operator is told."""
-    decision = decide(cluster(), Wish(copies=5), view())
+def test_replication_factor_above_the_node_count_is_accepted_with_a_warning() -> None:
+    decision = decide(cluster(), Request(copies=5), view())
     assert (decision.map.copies, decision.said) == (5, "each shard gets 5 replicas")
     assert decision.warnings == ("there are only 4 nodes: add nodes to get more replicas",)
 
 
-# ---- whatever is asked for --------------------------------------------------------------------------------------------------
+# ---- properties of all changes -----------------------------------------------------------------------------
 
 
 REPEATED = {
@@ -269,44 +270,45 @@ REPEATED = {
     ),
     "drain": (drain("n4"), view(), "n4 is already being drained"),
     "remove": (remove("n4"), view(), "n4 is already being removed"),
-    "copies": (Wish(copies=1), view(), "the replication factor is already 1"),
+    "copies": (Request(copies=1), view(), "the replication factor is already 1"),
 }
 
 
 @pytest.mark.parametrize("case", REPEATED)
-def test_change_that_is_asked_for_twice_is_made_once(case: str) -> None:
-    """An operator, or a node whose answer was lost, may say it again at once: nothing changes, and the words say so."""
-    wish, seen, says = REPEATED[case]
-    first = decide(cluster(), wish, seen)
-    again = decide(first.map, wish, seen._replace(waiting={}))  # (Who waited is a member now.)
+def test_repeated_change_is_idempotent(case: str) -> None:
+    """An operator may repeat a request, or a node may retry it after a lost response."""
+    change, seen, expected = REPEATED[case]
+    first = decide(cluster(), change, seen)
+    again = decide(first.map, change, seen._replace(waiting={}))  # The waiting node has joined.
     assert again.map is first.map
-    assert says in again.said
+    assert expected in again.said
 
 
 NAMES = st.sampled_from(["n1", "n2", "n3", "n4", "n5"])
-WISHES = st.one_of(
+REQUESTS = st.one_of(
     st.builds(lambda name: add(name, f"{name}:9"), NAMES),
     st.builds(add, NAMES),
     st.builds(replace, NAMES, st.just("") | NAMES),
     st.builds(drain, NAMES, st.integers(0, 5)),
     st.builds(remove, NAMES, st.integers(0, 5)),
-    st.builds(lambda copies: Wish(copies=copies), st.integers(1, 7)),
+    st.builds(lambda copies: Request(copies=copies), st.integers(1, 7)),
 )
 
 
 @given(
-    st.integers(1, 4), st.lists(st.tuples(WISHES, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12)
+    st.integers(1, 4),
+    st.lists(st.tuples(REQUESTS, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12),
 )
-def test_map_after_any_changes_is_one_that_a_cluster_can_have(
-    nodes: int, steps: list[tuple[Wish, set[str], list[str]]]
+def test_map_stays_valid_after_any_sequence_of_changes(
+    nodes: int, steps: list[tuple[Request, set[str], list[str]]]
 ) -> None:
-    """Its epoch grows by one with each, somebody still holds the shards, and no name ever comes a second time."""
+    """Each change increments the epoch, some member can always host shards, and no member name is reused."""
     known = cluster(nodes)
     seen = set(plans(known))
     there = set(plans(known))
-    for wish, down, waiting in steps:
+    for change, down, waiting in steps:
         try:
-            following = decide(known, wish, view(sorted(down), waiting)).map
+            following = decide(known, change, view(sorted(down), waiting)).map
         except (ChangeRefused, InvalidRequest):
             continue
         assert following.epoch == known.epoch + (following is not known)
@@ -321,8 +323,8 @@ def test_map_after_any_changes_is_one_that_a_cluster_can_have(
         seen = seen | new
 
 
-def test_member_is_found_by_its_nodes_name_in_its_latest_life() -> None:
-    """Operators know nodes, not how often their disks were lost."""
+def test_member_of_resolves_a_node_name_to_its_current_member() -> None:
+    """Operators use node names, and need not know how often a node's disk was replaced."""
     known = successor(cluster())
     known.members.add(name="n4~2", address="h4:1")
     known.members.add(name="n4~3", address="h4:1")
