@@ -29,7 +29,7 @@ HOLD_MS_MAX = 300
 CUTS_MAX = 4
 """The limit on concurrent backups. Each pins a copy of the memtables and the store's old pages."""
 KEPT: Seconds = 60.0
-"""How long snapshots are kept after the coordinator's last renewal."""
+"""The time for which snapshots are kept after the coordinator's last renewal."""
 EVICTABLE_AFTER: Seconds = 5.0
 """A new backup may evict one whose client has sent neither a read nor a heartbeat for this long."""
 CONFIRM_WITHIN: Seconds = 1.0

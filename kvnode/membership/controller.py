@@ -61,7 +61,7 @@ TELL_PAUSE: Seconds = 0.5
 """The minimum time between two attempts to send the map to the same member."""
 CHANGE_TIMEOUT: Seconds = 5.0
 CANDIDATE_TTL: Seconds = 5.0
-"""How long a join candidate is remembered after its last request. Candidates poll twice a second."""
+"""The time after its last request at which a join candidate is dropped. Candidates poll twice a second."""
 ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
@@ -483,7 +483,7 @@ class ClusterMapController(Subsystem):
                 response = await self._transport.call(name, copy, SEND_TIMEOUT)
             except (PeerUnreachable, KvnodeError) as error:
                 raise ChangeRefused(
-                    f"{name} does not respond ({error}): start it or remove it, then finish the upgrade"
+                    f"{name} does not answer ({error}): start it or remove it, then finish the upgrade"
                 ) from error
             if node_of(response.message.from_node) != node_of(name):
                 raise ChangeRefused(

@@ -73,7 +73,7 @@ class BackgroundTracer:
         )
 
     def on_disk_moves_again(self, seconds: Seconds) -> None:
-        """Record a WAL write that stalled for so long that this node's leaders stepped down."""
+        """Record a WAL write that stalled and made this node's leaders step down."""
         self._record_until_now(
             "kvnode.disk_stall", seconds, {"kvnode.cause": "a WAL write stalled"}, failed=True
         )

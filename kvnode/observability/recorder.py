@@ -28,7 +28,7 @@ T = TypeVar("T")
 SPANS_AFTER_S: Final[Seconds] = 0.1
 """The delay before a request's spans are built, during which slower followers can respond."""
 TIMER_TOLERANCE: Final[Seconds] = 0.01
-"""How early a timer may fire."""
+"""The time by which a timer may fire early."""
 SPANS_AT_ONCE: Final = 32
 """The limit on requests whose spans are built in one loop iteration, which takes a few milliseconds."""
 PENDING_MAX: Final = 10_000

@@ -65,7 +65,7 @@ class Spans:
         is_error = status in SERVER_ERRORS
         is_call = timeline.peer is not None
         spans = [self._stage(span, stage) for stage in timeline.stages()]
-        for parallel in timeline.asides or ():
+        for parallel in timeline.parallel_spans or ():
             parallel_attributes = dict(parallel.attributes)
             spans.append(
                 self._span(

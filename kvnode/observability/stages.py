@@ -93,7 +93,6 @@ class Timeline:
         "_current",
         "_span",
         "_stages",
-        "asides",
         "attributes",
         "began",
         "consistency",
@@ -101,6 +100,7 @@ class Timeline:
         "hops",
         "log",
         "operation",
+        "parallel_spans",
         "parent",
         "peer",
         "shard",
@@ -130,7 +130,7 @@ class Timeline:
         self.hops = 0
         """The number of times that the request was forwarded before it reached this node."""
         self.shard: int | None = None
-        self.asides: list[ParallelSpan] | None = None
+        self.parallel_spans: list[ParallelSpan] | None = None
         self.attributes: dict[str, Any] | None = None
         """Additional attributes for the request's span."""
         self.peer: str | None = None
@@ -239,9 +239,9 @@ class Timeline:
             yield
         finally:
             detach(token)
-            if self.asides is None:
-                self.asides = []
-            self.asides.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
+            if self.parallel_spans is None:
+                self.parallel_spans = []
+            self.parallel_spans.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
 
     def wait_for_key(self, key: bytes, count: int) -> None:
         """Record that the request waits for a hot key after `count` other requests."""

@@ -73,13 +73,13 @@ Leadership transfer may take 2 s, calls in flight 1 s, and closing their connect
 final flush get the remaining time.
 """
 STOP_GRACE: Seconds = 1.0
-"""How long calls in flight may continue after the server begins to stop."""
+"""The time limit for calls in flight after the server begins to stop."""
 STOP_MARGIN: Seconds = 0.1
 """The margin between the deadline of the last shutdown step and `STOP_MAX`."""
 SPANS_MAX: Seconds = 0.3
 """The time limit for exporting the last spans. An unresponsive collector must not delay the exit."""
 FIRST_HEARTBEAT_TIMEOUT: Seconds = 0.5
-"""How long the start waits for the first heartbeat exchange with each peer."""
+"""The time limit at startup for the first heartbeat exchange with each peer."""
 HEALTH_INTERVAL: Seconds = 0.5
 ALLOCATIONS_PER_COLLECTION = 100_000
 """The threshold of Python's garbage collector.

@@ -28,7 +28,7 @@ class SystemdNotifier:
         if self._socket:
             self._socket.setblocking(False)
         self.watchdog_timeout: Seconds = _watchdog_timeout(environ) if self._socket else 0.0
-        """How long systemd waits for a watchdog ping before it kills the process. 0 means no watchdog."""
+        """The time without a ping after which systemd kills the process. 0 means no watchdog."""
         self._status = ""
 
     @property

@@ -134,7 +134,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
         old.stop("n1")
-        assert "as that of the backup" in restore(file, old, exit_code=78)
+        assert "the same as in the backup" in restore(file, old, exit_code=78)
         assert "is not empty" in restore(file, old, "--cluster.id", "other", exit_code=65)
         half.write_bytes(file.read_bytes()[:-10])
         assert "is cut off" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
@@ -241,7 +241,7 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
     before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     assert kvnode("salvage", left, exit_code=2).stdout == b""
     done = kvnode("salvage", left, "--yes", old.cluster_id)
-    assert b"damaged keys are lost" in done.stderr
+    assert b"corrupt keys are lost" in done.stderr
     assert before == {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     (tmp_path / "salvaged").write_bytes(done.stdout)
     restore(tmp_path / "salvaged", new := create_cluster(tmp_path / "new", 1, 2, None))

@@ -220,7 +220,7 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
             with pytest.raises(PlaygroundError, match="n3 is running but not ready"):
                 await asyncio.to_thread(cluster.start, "n3")
             # n3 gives another reason for waiting until n2 has answered it.
-            reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
+            reason = re.compile("is a member with a different data directory.*kvctl node replace n3")
             with ClusterProbe({"n3": n3.address}) as probe:
                 harness.until(
                     lambda: reason.search(probe.waiting(["n3"]).get("n3", "")),

@@ -78,7 +78,9 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
         filled.kill(name)
         filled.node(name).data_path.rename(tmp_path / name)
     for name in ("n2", "n3"):
-        start_and_await_refusal(filled, name, rf"{name} has been a member.*kvctl node replace {name}")
+        start_and_await_refusal(
+            filled, name, rf"{name} is a member with a different.*kvctl node replace {name}"
+        )
     with harness.connect_sync(filled) as kv:
         with pytest.raises((Unavailable, DeadlineExceeded)):
             kv.get("order/1", timeout=1)
@@ -134,7 +136,7 @@ def test_removed_node_ends_and_stays_away(filled: Playground) -> None:
     harness.until(lambda: filled.node(name).state == "died", what="that the removed node ends")
     with pytest.raises(PlaygroundError) as refused:
         filled.start(name)
-    assert f"{name} is no member of {filled.cluster_id} any more: it was removed" in refused.value.log_tail
+    assert f"{name} was removed from cluster {filled.cluster_id}" in refused.value.log_tail
 
 
 def test_node_that_died_while_it_took_shards_can_be_removed(filled: Playground) -> None:
@@ -148,4 +150,4 @@ def test_node_that_died_while_it_took_shards_can_be_removed(filled: Playground) 
     with contextlib.suppress(PlaygroundError):
         filled.start(name)
     harness.until(lambda: filled.node(name).state == "died", what="that the removed node ends")
-    assert "the cluster has let this node go" in filled.log_tail(name)
+    assert "this node was removed from the cluster" in filled.log_tail(name)

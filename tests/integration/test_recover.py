@@ -84,7 +84,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         with harness.connect_sync(cluster) as kv, kv.watch(key, resume=token) as watch:
             assert [type(watch.next(timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
 
-        start_and_await_refusal(cluster, "n2", f"To take it in: kvctl node add n2={n2.address}")
+        start_and_await_refusal(cluster, "n2", f"To add it, run: kvctl node add n2={n2.address}")
         run("kvctl", "node", "add", f"n2={n2.address}", "--wait", "--dir", str(cluster.directory))
         cluster.wait_caught_up("n2")
         own, taken = harness.until(

@@ -97,7 +97,7 @@ def test_service_is_ready_when_it_can_be_reached_and_says_how_it_is(service: Ser
     before_ready = service.hear("READY=1")
     socket.create_connection(("127.0.0.1", service.port), 30).close()
     assert before_ready[0].startswith("EXTEND_TIMEOUT_USEC=")
-    assert before_ready[1] == "STATUS=RECOVERING: the log is being replayed"
+    assert before_ready[1] == "STATUS=RECOVERING: replaying the WAL"
     assert before_ready[-2].startswith("STATUS=")
     status = service.hear("STATUS=ACTIVE: leads 2 of 2 shards, term 1, lag 0 entries")
     assert "READY=1" not in status
@@ -128,12 +128,12 @@ def test_service_that_is_told_to_reload_applies_what_it_can_and_says_what_it_can
     assert any(word.startswith("RELOADING=1\nMONOTONIC_USEC=") for word in reloading)
     assert any(word.endswith("; a restart is needed for election.rebalance_after_ms") for word in reloading)
     assert "\"applied\":[\"log.level = 'debug' (was 'info')\"]" in service.said()
-    assert '"event":"these settings take a restart"' in service.said()
+    assert '"event":"these settings require a restart"' in service.said()
 
     service.write_config('[log]\nlevel = "loud"\n')
     service.process.send_signal(signal.SIGHUP)
     refused = service.hear("READY=1")
-    assert any("the configuration was not reloaded: it cannot be used" in word for word in refused)
+    assert any("the configuration was not reloaded: it is invalid" in word for word in refused)
     assert "not reloaded" in service.said()
     assert service.process.poll() is None
 

@@ -212,7 +212,7 @@ async def test_change_of_the_issuer_without_listing_it_is_logged(tmp_path: Path)
         Issued("n1", NEXT_ORDERS).write(tmp_path, ROOT)
         with structlog.testing.capture_logs() as lines:
             node.certificates.configure(config)
-        assert "will refuse its new certificate" in lines[0]["event"]
+        assert "will reject the new certificate" in lines[0]["event"]
         assert FOREIGN in await answer(old)
 
 

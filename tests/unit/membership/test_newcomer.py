@@ -117,7 +117,7 @@ async def test_empty_nodes_wait_as_long_as_one_of_them_is_silent(hosts: Hosts) -
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     why = await hosts.says["n1"].get()
     assert (
-        "n3 does not answer (n3: nobody listens there). Start n3; or, if this cluster is not new, the nodes that"
+        "n3 does not respond (n3: connection refused). Start n3. If the cluster is not new, start the nodes"
         in why
     )
     await asyncio.sleep(LONG)
@@ -136,7 +136,9 @@ async def test_empty_nodes_beside_one_that_knows_the_cluster_found_none(hosts: H
     hosts.has("n3", before)
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     for name in ("n1", "n2"):
-        assert (await hosts.says[name].get()).endswith(f"If the other one is lost: kvctl node replace {name}")
+        assert (await hosts.says[name].get()).endswith(
+            f"If the old directory is lost, run: kvctl node replace {name}"
+        )
     await asyncio.sleep(LONG)
     assert not any(one.done() for one in starting)
     assert hosts.founded == 0
@@ -175,7 +177,7 @@ async def test_nodes_with_different_plans_found_nothing(hosts: Hosts) -> None:
     starting = [hosts.start(make_config(name, shards)) for name, shards in (("n1", 4), ("n2", 4), ("n3", 16))]
     for name, other, theirs, ours in (("n1", "n3", 16, 4), ("n3", "n1", 4, 16)):
         why = await hosts.says[name].get()
-        assert why.startswith(f"{other} would found another cluster: it has ")
+        assert why.startswith(f"{other} has different cluster settings")
         assert why.index(f"{theirs} shards") < why.index(f"{ours} shards")
     await asyncio.sleep(LONG)
     assert not any(one.done() for one in starting)
@@ -192,7 +194,7 @@ def test_node_of_another_cluster_counts_as_one_that_does_not_answer(has_data: bo
             hosts.has("n3", founded(make_config("n1")), "play")
         else:
             hosts.start(make_config("n3", cluster_id="play"))
-        assert "n3 does not answer (n3: " in (why := await hosts.says["n1"].get())
+        assert "n3 does not respond (n3: " in (why := await hosts.says["n1"].get())
         assert "cluster play" in why
         assert not any(one.done() for one in starting)
 
@@ -208,7 +210,7 @@ async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
 
     hosts.answering["n2"] = refuse
     hosts.start(make_config("n1"))
-    assert "n2, n3 do not answer (n2: this node is starting)" in await hosts.says["n1"].get()
+    assert "n2, n3 do not respond (n2: this node is starting)" in await hosts.says["n1"].get()
 
 
 @pytest.mark.parametrize(
@@ -219,7 +221,7 @@ async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
         (
             16,
             cluster_version.MAX_SUPPORTED,
-            "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4",
+            "the cluster has 4 shards, but n3 is configured for 16: set cluster.shards = 4",
         ),
     ],
 )
@@ -243,5 +245,5 @@ async def test_empty_node_refuses_who_asks_for_another_cluster(hosts: Hosts) -> 
     """So that it is not taken for one of theirs."""
     hosts.start(make_config("n1"))
     request = members_pb2.IntroduceRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
-    with pytest.raises(KvnodeError, match="n1 is for cluster unit, not for play"):
+    with pytest.raises(KvnodeError, match="n1 is configured for cluster unit, but .* for cluster play"):
         await hosts.answering["n1"](request)

@@ -81,7 +81,7 @@ async def test_leadership_is_an_election_of_the_time_without_a_leader() -> None:
     (span,) = world.spans()
     assert (span["name"], span["ms"], span["kvnode.term"]) == ("kvnode.election", 1200, "7")
     assert (span["kvnode.leader"], span["kvnode.leader.previous"]) == ("n1", "n2")
-    assert span["kvnode.cause"] == "the leader before was FAILED"
+    assert span["kvnode.cause"] == "the previous leader was FAILED"
 
 
 async def test_disk_stall_and_snapshots_say_how_long_and_why() -> None:

@@ -59,7 +59,10 @@ async def test_stop_whose_last_write_fails_ends_as_a_failed_disk() -> None:
 async def test_stop_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The time that it had is in the message."""
     monkeypatch.setattr(daemon, "STOP_MAX", 0.01)
-    assert await ended(stopping(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
+    assert await ended(stopping(drain=asyncio.Event().wait)) == (
+        1,
+        "the shutdown did not finish within 0.01 s",
+    )
 
 
 async def test_stop_during_which_the_node_fails_ends_at_once_with_that() -> None:

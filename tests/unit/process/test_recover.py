@@ -74,4 +74,4 @@ def test_recover_without_data_says_so(tmp_path: Path, capsys: pytest.CaptureFixt
     assert recover(make_config(tmp_path), "orders", False) == UNUSABLE_DATA
     first, second = capsys.readouterr().err.splitlines()
     assert "does not exist" in first
-    assert "belongs to no cluster: there is nothing to recover from" in second
+    assert "belongs to no cluster, so there is nothing to recover" in second

@@ -1,4 +1,4 @@
-"""A node that would found a second cluster if its disk were lost says so in its log."""
+"""A node that would bootstrap a second cluster if its disk were lost says so in its log."""
 
 from __future__ import annotations
 
@@ -27,4 +27,4 @@ async def test_node_whose_cluster_grows_beyond_its_configuration_warns_once() ->
         for _ in range(2):
             one._warn_if_alone()
     assert [(entry["log_level"], entry["others"]) for entry in logs] == [("warning", ["n2"])]
-    assert "would found a second cluster" in logs[0]["event"]
+    assert "would bootstrap a second cluster" in logs[0]["event"]

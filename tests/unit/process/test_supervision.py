@@ -178,11 +178,11 @@ def test_replay_that_moves_gets_more_time_and_says_how_far_it_is() -> None:
     assert list(replaying(records(), manager, lambda: time)) == list(range(5_000))
     assert manager.told == [
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: the log is being replayed",
+        "STATUS=RECOVERING: replaying the WAL",
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: 2,048 records of the log replayed in 1 s",
+        "STATUS=RECOVERING: 2,048 WAL records replayed in 1 s",
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: 4,096 records of the log replayed in 2 s",
+        "STATUS=RECOVERING: 4,096 WAL records replayed in 2 s",
     ]
 
 
@@ -209,4 +209,4 @@ def test_replay_that_is_quick_says_no_more_than_that_it_has_begun() -> None:
     """Most take less than a second."""
     manager = RecordingManager()
     assert len(list(replaying(range(10_000), manager, lambda: 0.0))) == 10_000
-    assert manager.told == ["EXTEND_TIMEOUT_USEC=30000000", "STATUS=RECOVERING: the log is being replayed"]
+    assert manager.told == ["EXTEND_TIMEOUT_USEC=30000000", "STATUS=RECOVERING: replaying the WAL"]

@@ -70,7 +70,7 @@ async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
     with structlog.testing.capture_logs() as lines:
         for hours in (0, 16, 20, 21, 22.5, 22.6):
             certificates.log_expiry(time.time() + hours * 3600)
-    assert [(line["log_level"], line["why"].partition(":")[0]) for line in lines] == [
+    assert [(line["log_level"], line["reason"].partition(":")[0]) for line in lines] == [
         ("warning", "the node certificate ends in 3 hours"),
         ("error", "the node certificate ends in 30 minutes"),
     ]

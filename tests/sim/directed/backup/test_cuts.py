@@ -92,7 +92,7 @@ async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(
     began = cluster.loop.now
     await kv.put("k", "v")
     assert 0.05 <= cluster.loop.now - began < 0.06
-    with pytest.raises(Exception, match="has gone on"):
+    with pytest.raises(Exception, match="resumed commits before"):
         await handlers[cuts_pb2.ReleaseRequest](cuts_pb2.ReleaseRequest(cut=1))
 
 
@@ -135,7 +135,7 @@ async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
         await stub.ReadBackup(ReadBackupRequest(backup=request.backup, number=2))
     await asyncio.sleep(IDLE_MAX + 1)
     assert not cluster.node("n1").serving.backup_participant
-    with pytest.raises(grpc.RpcError, match="Begin another"):
+    with pytest.raises(grpc.RpcError, match="Start a new backup"):
         await stub.ReadBackup(request)
 
 
@@ -189,7 +189,7 @@ async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answ
     ):
         await asyncio.sleep(0.0001)
     assert not leaders[0].replicas[0].machine.keys
-    with pytest.raises(Unavailable, match="no cut of shard 0"):
+    with pytest.raises(Unavailable, match="cannot back up shard 0"):
         await leaders[0].serving.backups.begin(BeginBackupRequest())
 
 

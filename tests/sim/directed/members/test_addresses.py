@@ -159,7 +159,7 @@ async def test_a_copy_that_starts_elsewhere_does_not_displace_the_running_member
     """The copy is up to date, so its marks do not give it away. It is refused at first, and then told to end."""
     request = next_start_of(cluster, "n2", NEW["n2"])
     node = cluster.node("n1")
-    with pytest.raises(Unavailable, match="as soon as it is certain"):
+    with pytest.raises(Unavailable, match="once it is known to have stopped"):
         await node.peer_handler.handle(copy.copy(request))
     await asyncio.sleep(1)
     with pytest.raises(OldCopy, match=f"n2 runs at {OLD['n2']}"):

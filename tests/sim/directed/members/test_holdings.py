@@ -146,7 +146,7 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
 
     def replace_and_stop(*arguments: Any) -> None:
         replace(*arguments)
-        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "give up shard 0")
+        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
     with patch.object(node.env.store, "replace", replace_and_stop):
         node.membership.replica_manager.give_up(0)

@@ -332,11 +332,11 @@ def test_explain_reports_missing_server_span() -> None:
 def test_explain_describes_background_work() -> None:
     scene = Scene()
     scene.add(
-        "kvnode.election", 0, 1500, node="n2", kvnode__shard=3, kvnode__cause="the leader before was FAILED"
+        "kvnode.election", 0, 1500, node="n2", kvnode__shard=3, kvnode__cause="the previous leader was FAILED"
     )
     assert explanation(scene.spans) == (
         "Election took 1500 ms on n2: 1500 of 1500 ms without a leader that could serve; "
-        "the leader before was FAILED."
+        "the previous leader was FAILED."
     )
 
 
