@@ -19,7 +19,7 @@ from kvnode.environment import Environment
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
-from kvnode.membership.replica_manager import NOTHING
+from kvnode.membership.replica_manager import KEEP_NO_ROWS
 from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.request_context import RequestContext, time_to_serve
@@ -128,11 +128,11 @@ class SimNode:
 
         def replace(shard: Shard, keep: bytes, rows: Any) -> None:
             kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
-            if keep == NOTHING:  # The shard was given away.
+            if keep == KEEP_NO_ROWS:  # The shard was given away.
                 self.durable.on_given_up(shard)
             original(shard, keep, rows)
             self.durable.on_replaced(shard)
-            if keep == NOTHING:
+            if keep == KEEP_NO_ROWS:
                 return
             if kept != dict(self.store.scan(shard, LOCAL, LOCAL_END)):
                 self.world.violate(
