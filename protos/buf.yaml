@@ -1,20 +1,20 @@
-# Rules for the protos. `make proto-check` applies them; https://buf.build/docs/lint/rules explains each.
+# The rules that `make proto-check` applies. See https://buf.build/docs/lint/rules.
 version: v2
 lint:
   use:
     - STANDARD
-    # Every message, field, enum value and RPC says what it means.
+    # Every message, field, enum value and RPC must have a comment.
     - COMMENTS
   except:
-    # Services are named by what they are (kvapi.v1.KV), which tools outside the project rely on.
+    # Service names have no suffix (kvapi.v1.KV), and external tools rely on those names.
     - SERVICE_SUFFIX
 breaking:
   use:
-    # Generated code stays compatible, not only the wire.
+    # Keep the generated code compatible, not only the wire format.
     - FILE
   except:
-    # Numbers were reserved for fields to come, too, and are given to them then.
+    # Numbers that were reserved for future fields may be assigned later.
     - RESERVED_MESSAGE_NO_DELETE
   ignore:
-    # Declared in 0.1 and served by no release: what is there now is its first version.
+    # No release has served this file's earlier definitions.
     - kvapi/v1/two_phase_commit.proto

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class AccessStub(object):
-    """Users, roles and tokens. A caller is known by its certificate, or by the metadata `authorization: Bearer TOKEN`.
+    """Manages users, roles and tokens. A client authenticates with its certificate or with the metadata
+    `authorization: Bearer TOKEN`.
     """
 
     def __init__(self, channel):
@@ -53,25 +54,27 @@ class AccessStub(object):
 
 
 class AccessServicer(object):
-    """Users, roles and tokens. A caller is known by its certificate, or by the metadata `authorization: Bearer TOKEN`.
+    """Manages users, roles and tokens. A client authenticates with its certificate or with the metadata
+    `authorization: Bearer TOKEN`.
     """
 
     def WhoAmI(self, request, context):
-        """Whom this node takes the caller for.
+        """Returns the identity and permissions with which this node authenticates the client.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListAccess(self, request, context):
-        """All rules, as this node knows them.
+        """Returns this node's copy of the access rules.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeAccess(self, request, context):
-        """One change; answered when all nodes that answer know it. It may be repeated.
+        """Makes one idempotent change to the rules. The call returns when all reachable nodes have received the
+        change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -104,7 +107,8 @@ def add_AccessServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Access(object):
-    """Users, roles and tokens. A caller is known by its certificate, or by the metadata `authorization: Bearer TOKEN`.
+    """Manages users, roles and tokens. A client authenticates with its certificate or with the metadata
+    `authorization: Bearer TOKEN`.
     """
 
     @staticmethod

@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class BackupStub(object):
-    """All calls of one backup go to the same node, which may be any.
+    """Takes consistent backups. Any node can coordinate a backup, but all calls for one backup must go to the
+    same node.
     """
 
     def __init__(self, channel):
@@ -58,33 +59,36 @@ class BackupStub(object):
 
 
 class BackupServicer(object):
-    """All calls of one backup go to the same node, which may be any.
+    """Takes consistent backups. Any node can coordinate a backup, but all calls for one backup must go to the
+    same node.
     """
 
     def BeginBackup(self, request, context):
-        """Fixes one moment of all shards. It is kept until `EndBackup`, or until nothing was read for five minutes.
+        """Takes a consistent snapshot of all shards. It is retained until `EndBackup`, or until it has not been
+        read for five minutes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadBackup(self, request, context):
-        """The next keys of one shard, as of that moment.
+        """Returns the next chunk of one shard's keys from the snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepBackup(self, request, context):
-        """Reports that the client is alive; call it once a second. If a new backup needs room on a node, the node evicts a backup
-        that has had neither this call nor a read for five seconds. It does not extend the five minutes.
+        """Reports that the client is alive. Call it once per second. If a new backup needs room on a node, the node
+        evicts a backup that has had neither this call nor a read for five seconds. This call does not extend the
+        five-minute limit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndBackup(self, request, context):
-        """Lets the moment go.
+        """Releases the snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -122,7 +126,8 @@ def add_BackupServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Backup(object):
-    """All calls of one backup go to the same node, which may be any.
+    """Takes consistent backups. Any node can coordinate a backup, but all calls for one backup must go to the
+    same node.
     """
 
     @staticmethod

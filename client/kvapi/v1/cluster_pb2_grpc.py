@@ -27,7 +27,7 @@ if _version_not_supported:
 
 
 class ClusterStub(object):
-    """State, placement and operations of the cluster.
+    """Reports the cluster's state and shard placement, and runs administrative operations.
     """
 
     def __init__(self, channel):
@@ -119,116 +119,121 @@ class ClusterStub(object):
 
 
 class ClusterServicer(object):
-    """State, placement and operations of the cluster.
+    """Reports the cluster's state and shard placement, and runs administrative operations.
     """
 
     def Locate(self, request, context):
-        """Where a key lives.
+        """Returns the shard, leader and replicas of a key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Topology(self, request, context):
-        """The whole shard map, with leaders as this node knows them.
+        """Returns the shard map, with the leaders that this node knows.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Members(self, request, context):
-        """The members, as this node sees them.
+        """Returns the members and their liveness as seen by this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Status(self, request, context):
-        """This node: version, uptime, storage, and its part in each shard.
+        """Returns this node's version, uptime, storage usage and replica states.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeadership(self, request, context):
-        """Hands a shard's leadership to another replica.
+        """Transfers a shard's leadership to another replica.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Superseded(self, request, context):
-        """Eventual writes that took no effect: counts, and the latest of them.
+        """Returns the number of eventual writes that had no effect, and the latest of them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Events(self, request, context):
-        """The failure detector's durable record: who changed state, when, why.
+        """Returns the failure detector's durable log of node state changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Transactions(self, request, context):
-        """Transactions over several shards that this node's replicas know: those under way, and the latest that ended.
+        """Lists the cross-shard transactions that this node's replicas know, both in flight and recently finished.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ResolveTransaction(self, request, context):
-        """Ends a transaction that is under way as its anchor says, which decides ABORT if nothing is decided yet. Never guesses.
+        """Resolves an in-flight transaction according to its anchor shard, which aborts it if there is no decision
+        yet. The call fails if the anchor cannot be reached, and never guesses the outcome.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Stats(self, request, context):
-        """This node's metrics, as `/metrics` shows them.
+        """Returns this node's metrics, with the same content as `/metrics`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Latency(self, request, context):
-        """How long requests took at this node, by operation, consistency and stage.
+        """Returns this node's latency histograms by operation, consistency and stage.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Availability(self, request, context):
-        """What availability is computed from: failures, leaderships, outcomes.
+        """Returns the data for an availability report: node failures, leader changes and request outcomes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Traces(self, request, context):
-        """Traces that this node kept lately: sampled, slow, failed and superseded requests.
+        """Returns this node's recent traces of sampled, slow, failed and superseded requests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ChangeMembers(self, request, context):
-        """Takes a node in, replaces one, or lets one go. Answers at once; `Nodes` tells how far it is.
+        """Adds, replaces, drains or removes a node, or changes a cluster-wide setting. The call returns before any
+        shard has moved. Use `Nodes` to follow the progress. An unsafe or impossible change fails with
+        CHANGE_REFUSED (FAILED_PRECONDITION).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Nodes(self, request, context):
-        """The nodes, what each holds, what moves, and what that waits for. The leader of shard 0 knows all of it.
+        """Lists the nodes with their shards and the replica moves in progress. Only the leader of shard 0 has
+        complete information.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Compact(self, request, context):
-        """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports the progress.
+        """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports
+        the progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -326,7 +331,7 @@ def add_ClusterServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cluster(object):
-    """State, placement and operations of the cluster.
+    """Reports the cluster's state and shard placement, and runs administrative operations.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class CutsStub(object):
-    """Between the node that makes a backup and the shards' leaders.
+    """The calls from a backup's coordinator to the shard leaders.
     """
 
     def __init__(self, channel):
@@ -58,32 +58,32 @@ class CutsStub(object):
 
 
 class CutsServicer(object):
-    """Between the node that makes a backup and the shards' leaders.
+    """The calls from a backup's coordinator to the shard leaders.
     """
 
     def Hold(self, request, context):
-        """The receiver commits nothing for a moment in the shards that it leads.
+        """Briefly pauses commits in the shards that the receiver leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """It keeps a view of them, goes on, and proves that it still leads them.
+        """Snapshots the paused shards, resumes commits, and confirms that the receiver still leads them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadCut(self, request, context):
-        """The next keys of a view.
+        """Returns the next chunk of a shard's snapshot.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepCut(self, request, context):
-        """Keeps the views for longer, or ends them.
+        """Extends the lifetime of a backup's snapshots, or releases them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -121,7 +121,7 @@ def add_CutsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Cuts(object):
-    """Between the node that makes a backup and the shards' leaders.
+    """The calls from a backup's coordinator to the shard leaders.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ElectionStub(object):
-    """Votes and leadership transfer.
+    """Elects leaders and transfers leadership.
     """
 
     def __init__(self, channel):
@@ -48,18 +48,18 @@ class ElectionStub(object):
 
 
 class ElectionServicer(object):
-    """Votes and leadership transfer.
+    """Elects leaders and transfers leadership.
     """
 
     def RequestVote(self, request, context):
-        """Asks for a vote, or for the promise of one (pre-vote).
+        """Requests a vote or a pre-vote.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TimeoutNow(self, request, context):
-        """Tells a caught-up follower to campaign at once.
+        """Asks an up-to-date follower to start an election immediately.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +87,7 @@ def add_ElectionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Election(object):
-    """Votes and leadership transfer.
+    """Elects leaders and transfers leadership.
     """
 
     @staticmethod

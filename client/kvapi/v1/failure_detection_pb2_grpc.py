@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class FailureDetectionStub(object):
-    """Liveness between nodes, for all shards at once.
+    """Tracks liveness between nodes, for all shards at once.
     """
 
     def __init__(self, channel):
@@ -48,18 +48,18 @@ class FailureDetectionStub(object):
 
 
 class FailureDetectionServicer(object):
-    """Liveness between nodes, for all shards at once.
+    """Tracks liveness between nodes, for all shards at once.
     """
 
     def Heartbeat(self, request_iterator, context):
-        """Heartbeats, each answered; the stream lasts as long as the connection.
+        """Exchanges heartbeats and their responses for the lifetime of the connection.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Probe(self, request, context):
-        """Asks a node to try another one (indirect probe, SWIM section 3.1).
+        """Asks the receiver to probe another node (indirect probe, SWIM section 3.1).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +87,7 @@ def add_FailureDetectionServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class FailureDetection(object):
-    """Liveness between nodes, for all shards at once.
+    """Tracks liveness between nodes, for all shards at once.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class FaultStub(object):
-    """Faults of the answering node. They live in its memory: a restart ends them all.
+    """Injects faults into the node that receives the call. Faults are kept in memory, so a restart clears them.
     """
 
     def __init__(self, channel):
@@ -53,25 +53,25 @@ class FaultStub(object):
 
 
 class FaultServicer(object):
-    """Faults of the answering node. They live in its memory: a restart ends them all.
+    """Injects faults into the node that receives the call. Faults are kept in memory, so a restart clears them.
     """
 
     def InjectFault(self, request, context):
-        """Begins a fault. It ends by itself.
+        """Starts a fault, which ends automatically after its duration.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListFaults(self, request, context):
-        """What is injected now.
+        """Lists the active faults.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Heal(self, request, context):
-        """Ends one fault, or all.
+        """Ends one fault or all faults.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -104,7 +104,7 @@ def add_FaultServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Fault(object):
-    """Faults of the answering node. They live in its memory: a restart ends them all.
+    """Injects faults into the node that receives the call. Faults are kept in memory, so a restart clears them.
     """
 
     @staticmethod

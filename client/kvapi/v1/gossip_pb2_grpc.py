@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class GossipStub(object):
-    """Anti-entropy between two nodes.
+    """Runs anti-entropy between two nodes.
     """
 
     def __init__(self, channel):
@@ -43,11 +43,12 @@ class GossipStub(object):
 
 
 class GossipServicer(object):
-    """Anti-entropy between two nodes.
+    """Runs anti-entropy between two nodes.
     """
 
     def Exchange(self, request, context):
-        """Push and pull in one round: the request carries what the sender thinks is news, the answer what the receiver knows better.
+        """Runs one push-pull round. The request carries the sender's recent updates, and the response carries the
+        records of which the receiver has newer versions.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -70,7 +71,7 @@ def add_GossipServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Gossip(object):
-    """Anti-entropy between two nodes.
+    """Runs anti-entropy between two nodes.
     """
 
     @staticmethod

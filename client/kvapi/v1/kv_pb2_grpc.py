@@ -26,7 +26,18 @@ if _version_not_supported:
 
 
 class KVStub(object):
-    """Operations on keys. Any node takes any request and forwards it if need be.
+    """Reads, writes and watches keys. Any node accepts any request and forwards it if necessary.
+
+    A failed call carries a google.rpc.ErrorInfo whose `reason` identifies the error. These reasons are common
+    to most calls. The gRPC status code is in parentheses where it has another name.
+    INVALID_ARGUMENT                The request is malformed or exceeds a limit.
+    NO_LEADER (UNAVAILABLE)         The shard has no leader. Nothing was written, so retry later.
+    OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
+    NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
+    OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
+    UNAUTHENTICATED                 The client sent no valid credentials.
+    PERMISSION_DENIED               The client's roles do not allow the request.
     """
 
     def __init__(self, channel):
@@ -103,97 +114,118 @@ class KVStub(object):
 
 
 class KVServicer(object):
-    """Operations on keys. Any node takes any request and forwards it if need be.
+    """Reads, writes and watches keys. Any node accepts any request and forwards it if necessary.
+
+    A failed call carries a google.rpc.ErrorInfo whose `reason` identifies the error. These reasons are common
+    to most calls. The gRPC status code is in parentheses where it has another name.
+    INVALID_ARGUMENT                The request is malformed or exceeds a limit.
+    NO_LEADER (UNAVAILABLE)         The shard has no leader. Nothing was written, so retry later.
+    OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
+    NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
+    OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
+    UNAUTHENTICATED                 The client sent no valid credentials.
+    PERMISSION_DENIED               The client's roles do not allow the request.
     """
 
     def Put(self, request, context):
-        """Writes one key.
+        """Writes one key. Fails with COMPARE_FAILED if `if_revision` does not match, and with LEASE_ENDED if the
+        lease has expired. Both have the status FAILED_PRECONDITION.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Get(self, request, context):
-        """Reads one key.
+        """Reads one key. A missing key is not an error: `found` is false.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes one key; deleting an absent key succeeds.
+        """Deletes one key. Deleting a missing key succeeds. Fails with COMPARE_FAILED (FAILED_PRECONDITION) if
+        `if_revision` does not match.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Increment(self, request, context):
-        """Adds to the number that a key holds, and answers the sum.
+        """Atomically adds to the integer in a key. A strong increment returns the sum, or fails with NOT_A_NUMBER
+        (FAILED_PRECONDITION) if the value is not an integer.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Range(self, request, context):
-        """Reads keys in order, in pages. Spans shards: each shard's part is as consistent as asked, the parts are not one snapshot.
+        """Reads one page of keys in order. Each shard is read at the requested consistency, but the result is not a
+        snapshot across shards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Batch(self, request, context):
-        """Independent operations in one call, each with its own outcome and no order between them.
+        """Runs independent operations in one call. They run in no particular order, and each succeeds or fails on
+        its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Txn(self, request, context):
-        """A transaction over any keys on any shards: if all comparisons hold then some operations, else others; atomic and
-        serializable, and linearizable with everything strong.
+        """Runs an if-then-else transaction over keys in any shards. It is atomic, serializable, and linearizable
+        with all other strong operations. If it fails with CONFLICT (ABORTED), nothing was written and the client
+        may retry.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Operation(self, request, context):
-        """What became of an eventual write.
+        """Returns the status of an eventual write.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
-        ends none of them; such a stream ends with its last watch, and with that one's error.
+        """Streams changes of keys. Each change is delivered once, and the changes of a shard arrive in log order.
+
+        One stream carries any number of watches. Half-closing the stream does not cancel them. A half-closed
+        stream ends when its last watch ends, with that watch's error. A watch fails with COMPACTED
+        (OUT_OF_RANGE) if the changes that it needs are no longer retained.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Grant(self, request, context):
-        """Makes a lease in one shard: keys that are put with it are deleted when it ends. One whose answer is lost ends by itself.
+        """Creates a lease in one shard. Keys that are attached to the lease are deleted when it expires or is
+        revoked. If the response is lost, the unused lease simply expires.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Gives leases their whole time again.
+        """Resets the remaining time of leases to their full TTL.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Revoke(self, request, context):
-        """Ends a lease now, and deletes its keys; revoking one that has ended succeeds.
+        """Revokes a lease and deletes its keys. Revoking an expired or revoked lease succeeds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Leases(self, request, context):
-        """Lists the leases that live, in pages.
+        """Lists one page of the live leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -276,7 +308,18 @@ def add_KVServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class KV(object):
-    """Operations on keys. Any node takes any request and forwards it if need be.
+    """Reads, writes and watches keys. Any node accepts any request and forwards it if necessary.
+
+    A failed call carries a google.rpc.ErrorInfo whose `reason` identifies the error. These reasons are common
+    to most calls. The gRPC status code is in parentheses where it has another name.
+    INVALID_ARGUMENT                The request is malformed or exceeds a limit.
+    NO_LEADER (UNAVAILABLE)         The shard has no leader. Nothing was written, so retry later.
+    OVERLOADED (RESOURCE_EXHAUSTED) A queue is full. Nothing was written, so retry later.
+    NO_SPACE (RESOURCE_EXHAUSTED)   The store or the disk is full.
+    OUTCOME_UNKNOWN (UNAVAILABLE)   The write may have been applied. Retry with the same `RequestId`.
+    DEADLINE_EXCEEDED               The deadline expired. A write may still be applied.
+    UNAUTHENTICATED                 The client sent no valid credentials.
+    PERMISSION_DENIED               The client's roles do not allow the request.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class MembersStub(object):
-    """The cluster's map, and its changes.
+    """Distributes and changes the cluster map.
     """
 
     def __init__(self, channel):
@@ -48,18 +48,19 @@ class MembersStub(object):
 
 
 class MembersServicer(object):
-    """The cluster's map, and its changes.
+    """Distributes and changes the cluster map.
     """
 
     def Introduce(self, request, context):
-        """Two nodes tell each other who they are, and the latest map that each knows. The only request that a stranger may send.
+        """Exchanges identities and the newest known cluster maps between two nodes. It is the only call that a node
+        may make before it is a member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Change(self, request, context):
-        """Has the leader of shard 0 change the map.
+        """Asks the leader of shard 0 to change the cluster map.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -87,7 +88,7 @@ def add_MembersServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Members(object):
-    """The cluster's map, and its changes.
+    """Distributes and changes the cluster map.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ReplicationStub(object):
-    """Log replication.
+    """Replicates logs, snapshots and eventual writes.
     """
 
     def __init__(self, channel):
@@ -63,39 +63,41 @@ class ReplicationStub(object):
 
 
 class ReplicationServicer(object):
-    """Log replication.
+    """Replicates logs, snapshots and eventual writes.
     """
 
     def Append(self, request_iterator, context):
-        """Appends of many shards to one peer, in order; each request is answered once its entries are durable.
+        """Streams the log entries of many shards to one peer, in order. The peer responds to each request once its
+        entries are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def InstallSnapshot(self, request_iterator, context):
-        """A shard's whole state, for a follower whose next entry is no longer in the leader's log.
+        """Sends a shard's full state to a follower whose next entry is no longer in the leader's log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReadIndex(self, request, context):
-        """Asks the leader for an index that a linearizable read must have applied.
+        """Asks the leader for the index that a replica must have applied to serve a linearizable read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReplicateEventual(self, request, context):
-        """Eventual writes, from a replica that holds them to one that may not.
+        """Sends pending eventual writes to a replica that may not have them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Repair(self, request, context):
-        """A replica with damaged rows asks its leader for a snapshot; answered when that was sent.
+        """Asks the leader for a snapshot to replace a replica with corrupt rows. The call returns after the
+        snapshot was sent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -138,7 +140,7 @@ def add_ReplicationServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Replication(object):
-    """Log replication.
+    """Replicates logs, snapshots and eventual writes.
     """
 
     @staticmethod

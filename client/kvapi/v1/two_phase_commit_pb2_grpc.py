@@ -26,7 +26,8 @@ if _version_not_supported:
 
 
 class TwoPhaseCommitStub(object):
-    """Two-phase commit between shards' leaders. Every request may be repeated: its answer is then what stands.
+    """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
+    state.
     """
 
     def __init__(self, channel):
@@ -63,39 +64,41 @@ class TwoPhaseCommitStub(object):
 
 
 class TwoPhaseCommitServicer(object):
-    """Two-phase commit between shards' leaders. Every request may be repeated: its answer is then what stands.
+    """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
+    state.
     """
 
     def Prepare(self, request, context):
-        """Phase one: lock, compare and read, stage the writes durably, and vote. Waits for locks of older transactions.
+        """Runs phase one: takes the locks, evaluates comparisons and reads, stages the writes durably, and votes.
+        It waits for locks that older transactions hold.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Decide(self, request, context):
-        """Asks the anchor to decide: the first decision in its log wins, and is the answer.
+        """Proposes a decision to the anchor. The first decision in the anchor's log wins and is returned.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Resolve(self, request, context):
-        """Phase two: tells a participant what the anchor's log decided.
+        """Runs phase two: sends the anchor's decision to a participant.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Collect(self, request, context):
-        """Reads one shard's part of a read-only transaction, at a moment when nothing of it is locked for writing.
+        """Reads one shard's part of a read-only transaction, at a time when none of its keys is write-locked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def TransactionStatus(self, request, context):
-        """Asks the anchor what was decided; with `push`, makes it decide.
+        """Asks the anchor for the decision. With `push`, the anchor aborts an undecided transaction.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -138,7 +141,8 @@ def add_TwoPhaseCommitServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class TwoPhaseCommit(object):
-    """Two-phase commit between shards' leaders. Every request may be repeated: its answer is then what stands.
+    """Runs two-phase commit between shard leaders. Every request is idempotent, and a retry returns the current
+    state.
     """
 
     @staticmethod
