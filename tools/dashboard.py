@@ -1,8 +1,9 @@
-"""Writes the Grafana dashboard, `monitoring/grafana/kvnode.json`: a dashboard as JSON is too long to be kept by hand.
+"""Generates the Grafana dashboard `monitoring/grafana/kvnode.json` from `dashboard_panels.py`.
 
     python tools/dashboard.py [--check]
 
-`--check` writes nothing and fails if the file is old. For Grafana 10 and later; the data source is chosen on the dashboard.
+With `--check`, the script writes nothing and fails if the file is out of date. The dashboard needs Grafana 10
+or later, and lets the viewer select the data source.
 """
 
 from __future__ import annotations
@@ -19,14 +20,14 @@ from tools.dashboard_panels import SECTIONS, Panel
 
 FILE = Path(__file__).resolve().parent.parent / "monitoring" / "grafana" / "kvnode.json"
 SCHEMA_VERSION = 39
-"""Of Grafana 10.4; later ones migrate it by themselves."""
+"""The schema version of Grafana 10.4. Later releases migrate it automatically."""
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 WIDTH = 24
-"""Of Grafana's grid."""
+"""The number of columns in Grafana's grid."""
 
 
 def dashboard() -> dict[str, Any]:
-    """The whole."""
+    """Return the dashboard's JSON model."""
     panels: list[dict[str, Any]] = []
     y = 0
     for title, section in SECTIONS.items():
@@ -47,13 +48,15 @@ def dashboard() -> dict[str, Any]:
             if x + panel.width > WIDTH:
                 x = 0
                 y = y + height
-            panels.append(drawn(panel, len(panels) + 1, {"x": x, "y": y, "w": panel.width, "h": height}))
+            panels.append(
+                panel_model(panel, len(panels) + 1, {"x": x, "y": y, "w": panel.width, "h": height})
+            )
             x += panel.width
         y += height
     return {
         "uid": "kvnode",
         "title": "kvnode",
-        "description": "A kvnode cluster. What each metric means: docs/metrics.md.",
+        "description": "Overview of a kvnode cluster. The metrics are described in docs/metrics.md.",
         "tags": ["kvnode"],
         "schemaVersion": SCHEMA_VERSION,
         "version": 1,
@@ -72,11 +75,11 @@ def dashboard() -> dict[str, Any]:
 
 
 def variables() -> list[dict[str, Any]]:
-    """What is chosen at the top: the data source, the job, the nodes."""
+    """Return the template variables that select the data source, the job and the nodes."""
     common = {"hide": 0, "skipUrlSync": False, "options": []}
     jobs = "label_values(kvnode_build_info, job)"
     instances = 'label_values(kvnode_build_info{job="$job"}, instance)'
-    asked = {
+    query_defaults = {
         "type": "query",
         "datasource": SOURCE,
         "refresh": 2,
@@ -106,7 +109,7 @@ def variables() -> list[dict[str, Any]]:
             "query": {"query": jobs, "refId": "job", "qryType": 1},
             "multi": False,
             "includeAll": False,
-            **asked,
+            **query_defaults,
         },
         {
             "name": "instance",
@@ -116,14 +119,14 @@ def variables() -> list[dict[str, Any]]:
             "multi": True,
             "includeAll": True,
             "allValue": ".*",
-            **asked,
+            **query_defaults,
             "current": {"selected": True, "text": ["All"], "value": ["$__all"]},
         },
     ]
 
 
-def drawn(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
-    """A panel as Grafana has it."""
+def panel_model(panel: Panel, number: int, position: dict[str, int]) -> dict[str, Any]:
+    """Return a panel's JSON model."""
     defaults: dict[str, Any] = {
         "unit": panel.unit,
         "min": 0,
@@ -164,12 +167,12 @@ def drawn(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
         "title": panel.title,
         "description": panel.description,
         "datasource": SOURCE,
-        "gridPos": place,
+        "gridPos": position,
         "fieldConfig": {"defaults": defaults, "overrides": []},
         "options": options,
         "targets": [
             {
-                "refId": chr(ord("A") + at),
+                "refId": chr(ord("A") + index),
                 "datasource": SOURCE,
                 "editorMode": "code",
                 "expr": query.expr,
@@ -177,28 +180,25 @@ def drawn(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
                 "range": True,
                 "instant": False,
             }
-            for at, query in enumerate(panel.queries)
+            for index, query in enumerate(panel.queries)
         ],
     }
 
 
 def text() -> str:
-    """The file's content."""
+    """Return the contents of the dashboard file."""
     return json.dumps(dashboard(), indent=2) + "\n"
 
 
 def main(arguments: list[str]) -> int:
-    """Write, or check; the exit status."""
+    """Write or check the dashboard, and return the exit code."""
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
     if not arguments:
         FILE.write_text(text(), encoding="utf-8")
     elif FILE.read_text(encoding="utf-8") != text():
-        print(
-            f"{FILE.name} is not what tools/dashboard.py writes; run python tools/dashboard.py",
-            file=sys.stderr,
-        )
+        print(f"{FILE.name} is out of date; run python tools/dashboard.py", file=sys.stderr)
         return 1
     return 0
 

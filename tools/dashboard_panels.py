@@ -1,28 +1,28 @@
-"""What the Grafana dashboard shows: its panels, section by section. `tools/dashboard.py` draws them."""
+"""The panels of the Grafana dashboard, by section. `tools/dashboard.py` converts them to JSON."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-HERE = 'job="$job", instance=~"$instance"'
-KV = f'{HERE}, operation=~"put|get|delete|range|txn"'
-WRITES = f'{HERE}, operation=~"put|delete|txn", consistency="strong"'
-READS = f'{HERE}, operation=~"get|range", consistency="strong"'
+SELECTED = 'job="$job", instance=~"$instance"'
+KV = f'{SELECTED}, operation=~"put|get|delete|range|txn"'
+WRITES = f'{SELECTED}, operation=~"put|delete|txn", consistency="strong"'
+READS = f'{SELECTED}, operation=~"get|range", consistency="strong"'
 FAILURES = "CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"
 KV_FAILED = f'{KV}, outcome=~"{FAILURES}"'
 KV_NOT_OK = f'{KV}, outcome!="OK"'
 
 
 class Query(NamedTuple):
-    """One expression, and the name of its lines."""
+    """A PromQL expression and the legend format of its series."""
 
     expr: str
     legend: str
 
 
 class Panel(NamedTuple):
-    """One picture."""
+    """One panel of the dashboard."""
 
     title: str
     description: str
@@ -32,16 +32,16 @@ class Panel(NamedTuple):
     width: int = 8
     stacked: bool = False
     thresholds: Sequence[tuple[str, float | None]] = ()
-    """Colour -> from which value on; the first from None."""
+    """Pairs of a color and the value at which it starts. The first pair has the value None."""
 
 
-def rate(metric: str, labels: str = HERE) -> str:
-    """How much a counter grows in a second."""
+def rate(metric: str, labels: str = SELECTED) -> str:
+    """Return the PromQL for a counter's rate per second."""
     return f"rate({metric}{{{labels}}}[$__rate_interval])"
 
 
-def quantile(share: float, metric: str, labels: str = HERE, by: str = "") -> str:
-    """Of a histogram."""
+def quantile(share: float, metric: str, labels: str = SELECTED, by: str = "") -> str:
+    """Return the PromQL for a quantile of a histogram."""
     return f"histogram_quantile({share}, sum by (le{by and ', ' + by}) ({rate(metric + '_bucket', labels)}))"
 
 
@@ -58,7 +58,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Shards without a leader",
-            "Strong requests to them fail.",
+            "Strong requests to a shard without a leader fail.",
             "none",
             [Query('count(sum by (shard) (kvnode_shard_leader{job="$job"}) < 1) or vector(0)', "")],
             "stat",
@@ -67,19 +67,21 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Requests",
-            "Puts, gets, deletes, ranges and transactions a second, those in batches too.",
+            "Puts, gets, deletes, range reads and transactions per second, including those in batches.",
             "reqps",
             [Query(f"sum({rate('kvnode_requests_total', KV)})", "")],
             "stat",
             4,
         ),
         Panel(
-            "Failed",
-            "Share of requests that failed for want of the cluster; lost races and wrong requests are answers.",
+            "Error ratio",
+            "The share of requests that failed because of the cluster. Conflicts and invalid requests "
+            "do not count.",
             "percentunit",
             [
                 Query(
-                    f"sum({rate('kvnode_requests_total', KV_FAILED)}) / sum({rate('kvnode_requests_total', KV)}) or vector(0)",
+                    f"sum({rate('kvnode_requests_total', KV_FAILED)})"
+                    f" / sum({rate('kvnode_requests_total', KV)}) or vector(0)",
                     "",
                 )
             ],
@@ -89,17 +91,17 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Strong writes, p99",
-            "99 of 100 are answered within this.",
+            "The 99th percentile latency of strong writes.",
             "s",
             [Query(quantile(0.99, "kvnode_request_duration_seconds", WRITES), "")],
             "stat",
             4,
         ),
         Panel(
-            "Least disk free",
-            "Of all nodes.",
+            "Minimum free disk space",
+            "The free disk space of the node that has the least.",
             "bytes",
-            [Query(f"min(kvnode_disk_free_bytes{{{HERE}}})", "")],
+            [Query(f"min(kvnode_disk_free_bytes{{{SELECTED}}})", "")],
             "stat",
             4,
         ),
@@ -107,7 +109,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
     "Traffic and errors": (
         Panel(
             "Requests by operation",
-            "A second.",
+            "Requests per second, by operation and consistency.",
             "reqps",
             [
                 Query(
@@ -119,35 +121,35 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Errors by outcome",
-            "A second; COMPARE_FAILED and CONFLICT are answers.",
+            "Errors per second. COMPARE_FAILED and CONFLICT are normal results of contention.",
             "reqps",
             [Query(f"sum by (outcome) ({rate('kvnode_requests_total', KV_NOT_OK)})", "{{outcome}}")],
             stacked=True,
         ),
         Panel(
             "In flight",
-            "Requests that are not answered yet.",
+            "Requests that have arrived and have not been answered yet.",
             "none",
-            [Query(f"kvnode_requests_in_flight{{{HERE}}}", "{{instance}}")],
+            [Query(f"kvnode_requests_in_flight{{{SELECTED}}}", "{{instance}}")],
         ),
         Panel(
-            "Fullest queues",
-            "At 100 % requests are refused as OVERLOADED.",
+            "Queue utilization",
+            "The highest utilization of each queue. At 100 %, requests are rejected as OVERLOADED.",
             "percentunit",
-            [Query(f"max by (queue) (kvnode_queue_fill_ratio{{{HERE}}})", "{{queue}}")],
+            [Query(f"max by (queue) (kvnode_queue_fill_ratio{{{SELECTED}}})", "{{queue}}")],
         ),
         Panel(
             "Connections and calls",
-            "Of clients and peers.",
+            "Open gRPC connections and calls in flight, from clients and peers.",
             "none",
             [
-                Query(f"kvnode_grpc_connections{{{HERE}}}", "{{instance}} connections"),
-                Query(f"kvnode_grpc_calls_in_flight{{{HERE}}}", "{{instance}} calls"),
+                Query(f"kvnode_grpc_connections{{{SELECTED}}}", "{{instance}} connections"),
+                Query(f"kvnode_grpc_calls_in_flight{{{SELECTED}}}", "{{instance}} calls"),
             ],
         ),
         Panel(
-            "Refused by kvwire",
-            "Calls and connections a second that ran into a limit.",
+            "Rejected by gRPC limits",
+            "Calls and connections per second that exceeded a transport limit.",
             "reqps",
             [
                 Query(
@@ -160,7 +162,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
     "Latency": (
         Panel(
             "Strong writes",
-            "From arrival at a node to its answer.",
+            "Latency of strong writes, from arrival at a node to the response.",
             "s",
             [
                 Query(quantile(share, "kvnode_request_duration_seconds", WRITES), name)
@@ -169,7 +171,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Strong reads",
-            "From arrival at a node to its answer.",
+            "Latency of strong reads, from arrival at a node to the response.",
             "s",
             [
                 Query(quantile(share, "kvnode_request_duration_seconds", READS), name)
@@ -178,7 +180,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "p99 by operation",
-            "All levels of consistency.",
+            "The 99th percentile latency for each operation and consistency.",
             "s",
             [
                 Query(
@@ -189,12 +191,12 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Where strong writes spend their time",
-            "Average of each stage; together the average of the whole.",
+            "The mean duration of each stage. The stages add up to the mean latency.",
             "s",
             [
                 Query(
-                    f"sum by (stage) ({rate('kvnode_request_stage_duration_seconds_sum', WRITES)}) / scalar(sum("
-                    f"{rate('kvnode_request_duration_seconds_count', WRITES)}))",
+                    f"sum by (stage) ({rate('kvnode_request_stage_duration_seconds_sum', WRITES)})"
+                    f" / scalar(sum({rate('kvnode_request_duration_seconds_count', WRITES)}))",
                     "{{stage}}",
                 )
             ],
@@ -203,26 +205,31 @@ SECTIONS: dict[str, Sequence[Panel]] = {
         ),
         Panel(
             "Stages of strong writes, p99",
-            "The stage that is slow when writes are slow. More: kvctl trace explain.",
+            "The 99th percentile of each stage. Use `kvctl trace explain` to examine single requests.",
             "s",
             [Query(quantile(0.99, "kvnode_request_stage_duration_seconds", WRITES, "stage"), "{{stage}}")],
             width=12,
         ),
     ),
-    "The log": (
+    "Write-ahead log": (
         Panel(
             "fsync",
-            "Each strong write waits for two of them, on different nodes.",
+            "Duration of WAL fsyncs. A strong write waits for the fsyncs of a quorum, including the leader.",
             "s",
             [
                 Query(quantile(0.5, "kvnode_wal_fsync_duration_seconds", by="instance"), "{{instance}} p50"),
                 Query(quantile(0.99, "kvnode_wal_fsync_duration_seconds", by="instance"), "{{instance}} p99"),
             ],
         ),
-        Panel("Group commits", "A second.", "ops", [Query(rate("kvnode_wal_batches_total"), "{{instance}}")]),
         Panel(
-            "Records of a group commit",
-            "On average: the more at once, the more writes for one fsync.",
+            "Group commits",
+            "WAL group commits per second.",
+            "ops",
+            [Query(rate("kvnode_wal_batches_total"), "{{instance}}")],
+        ),
+        Panel(
+            "Records per group commit",
+            "The mean batch size. With larger batches, more writes share one fsync.",
             "none",
             [
                 Query(
@@ -235,79 +242,82 @@ SECTIONS: dict[str, Sequence[Panel]] = {
     "Replication": (
         Panel(
             "Leaderships",
-            "Shards that each node leads.",
+            "The number of shards that each node leads.",
             "none",
-            [Query(f"sum by (instance) (kvnode_shard_leader{{{HERE}}})", "{{instance}}")],
+            [Query(f"sum by (instance) (kvnode_shard_leader{{{SELECTED}}})", "{{instance}}")],
             stacked=True,
         ),
         Panel(
             "Elections won",
-            "Each is a change of leadership.",
+            "Each election won is a change of a shard's leader.",
             "none",
             [
                 Query(
-                    f"sum by (instance) (increase(kvnode_elections_won_total{{{HERE}}}[$__rate_interval]))",
+                    "sum by (instance) "
+                    f"(increase(kvnode_elections_won_total{{{SELECTED}}}[$__rate_interval]))",
                     "{{instance}}",
                 )
             ],
         ),
         Panel(
-            "Followers' lag",
-            "Log entries that a follower is not known to hold; the worst shard.",
+            "Follower lag",
+            "Log entries that a follower has not acknowledged, in the shard where it lags most.",
             "none",
-            [Query(f"max by (peer) (kvnode_replication_lag_entries{{{HERE}}})", "{{peer}}")],
+            [Query(f"max by (peer) (kvnode_replication_lag_entries{{{SELECTED}}})", "{{peer}}")],
         ),
         Panel(
             "Staleness",
-            "How far a node's worst replica may be behind its leader.",
+            "An upper bound on how far each node's most stale replica lags behind its leader.",
             "s",
-            [Query(f"max by (instance) (kvnode_shard_staleness_seconds{{{HERE}}})", "{{instance}}")],
+            [Query(f"max by (instance) (kvnode_shard_staleness_seconds{{{SELECTED}}})", "{{instance}}")],
         ),
         Panel(
             "Suspicion (phi)",
-            "How each node sees its peers: at 5 others are asked, from 8 on it is FAILED.",
+            "Each node's suspicion of its peers. Indirect probes start at 5, and a peer is FAILED at 8.",
             "none",
-            [Query(f"kvnode_peer_phi{{{HERE}}}", "{{peer}} as seen by {{instance}}")],
+            [Query(f"kvnode_peer_phi{{{SELECTED}}}", "{{peer}} as seen by {{instance}}")],
             thresholds=(("green", None), ("orange", 5), ("red", 8)),
         ),
         Panel(
-            "Clocks",
-            "How far somebody's clock is ahead of this node's.",
+            "Clock skew",
+            "How far the hybrid logical clock is ahead of each node's wall clock.",
             "s",
-            [Query(f"kvnode_clock_ahead_seconds{{{HERE}}}", "{{instance}}")],
+            [Query(f"kvnode_clock_ahead_seconds{{{SELECTED}}}", "{{instance}}")],
         ),
         Panel(
             "Eventual writes",
-            "Those that wait for their place in the log, and those that took no effect, a second.",
+            "Pending eventual writes that are not in the log yet, and superseded writes per second.",
             "none",
             [
                 Query(
-                    f'sum by (instance) (kvnode_queue_length{{{HERE}, queue="eventual"}})',
-                    "{{instance}} wait",
+                    f'sum by (instance) (kvnode_queue_length{{{SELECTED}, queue="eventual"}})',
+                    "{{instance}} pending",
                 ),
                 Query(f"sum(max by (shard) ({rate('kvnode_superseded_writes_total')}))", "superseded"),
             ],
         ),
         Panel(
             "Transactions that hold locks",
-            "In the shards that a node leads; and for how long the oldest has.",
+            "Prepared transactions in the shards that each node leads, and the age of the oldest.",
             "none",
             [
-                Query(f"kvnode_transactions_prepared{{{HERE}}}", "{{instance}}"),
-                Query(f"max(kvnode_transaction_oldest_seconds{{{HERE}}})", "oldest, s"),
+                Query(f"kvnode_transactions_prepared{{{SELECTED}}}", "{{instance}}"),
+                Query(f"max(kvnode_transaction_oldest_seconds{{{SELECTED}}})", "oldest, s"),
             ],
         ),
         Panel(
             "Snapshots",
-            "Sent and installed.",
+            "Snapshots that were sent to followers and installed from leaders.",
             "none",
             [
                 Query(
-                    f"sum by (outcome) (increase(kvnode_snapshots_sent_total{{{HERE}}}[$__rate_interval]))",
+                    "sum by (outcome) "
+                    f"(increase(kvnode_snapshots_sent_total{{{SELECTED}}}[$__rate_interval]))",
                     "sent, {{outcome}}",
                 ),
                 Query(
-                    f"sum by (outcome) (increase(kvnode_snapshots_installed_total{{{HERE}}}[$__rate_interval]))",
+                    "sum by (outcome) "
+                    f"(increase(kvnode_snapshots_installed_total{{{SELECTED}}}[$__rate_interval]))",
                     "installed, {{outcome}}",
                 ),
             ],
@@ -316,42 +326,45 @@ SECTIONS: dict[str, Sequence[Panel]] = {
     "Process and disk": (
         Panel(
             "Event loop lag",
-            "How late the node does what is due: everything waits so long.",
+            "How late the event loop runs its timers. Every request on the node is delayed by this much.",
             "s",
             [
                 Query(quantile(0.99, "kvnode_event_loop_lag_seconds", by="instance"), "{{instance}} p99"),
-                Query(f"kvnode_event_loop_lag_recent_seconds{{{HERE}}}", "{{instance}} longest"),
+                Query(f"kvnode_event_loop_lag_recent_seconds{{{SELECTED}}}", "{{instance}} longest"),
             ],
         ),
         Panel(
             "Garbage collection",
-            "Time share of full collections.",
+            "The share of time spent in full collections of Python's garbage collector.",
             "percentunit",
             [Query(rate("kvnode_gc_pause_seconds_sum"), "{{instance}}")],
         ),
         Panel(
-            "Processor", "1 is one core.", "none", [Query(rate("process_cpu_seconds_total"), "{{instance}}")]
+            "CPU",
+            "CPU usage, where 1 is one full core.",
+            "none",
+            [Query(rate("process_cpu_seconds_total"), "{{instance}}")],
         ),
         Panel(
             "Memory",
-            "Resident.",
+            "The resident memory of the process.",
             "bytes",
-            [Query(f"process_resident_memory_bytes{{{HERE}}}", "{{instance}}")],
+            [Query(f"process_resident_memory_bytes{{{SELECTED}}}", "{{instance}}")],
         ),
         Panel(
             "Disk free",
-            "What the file system, or the quota, leaves.",
+            "The free space in the file system or under the quota, whichever is less.",
             "bytes",
-            [Query(f"kvnode_disk_free_bytes{{{HERE}}}", "{{instance}}")],
+            [Query(f"kvnode_disk_free_bytes{{{SELECTED}}}", "{{instance}}")],
         ),
         Panel(
-            "Log and store",
-            "On disk.",
+            "WAL and store size",
+            "The sizes of the write-ahead log and the store on disk.",
             "bytes",
             [
-                Query(f"kvnode_wal_size_bytes{{{HERE}}}", "{{instance}} log"),
-                Query(f"kvnode_store_size_bytes{{{HERE}}}", "{{instance}} store"),
-                Query(f"kvnode_store_used_bytes{{{HERE}}}", "{{instance}} store in use"),
+                Query(f"kvnode_wal_size_bytes{{{SELECTED}}}", "{{instance}} WAL"),
+                Query(f"kvnode_store_size_bytes{{{SELECTED}}}", "{{instance}} store"),
+                Query(f"kvnode_store_used_bytes{{{SELECTED}}}", "{{instance}} store in use"),
             ],
         ),
     ),

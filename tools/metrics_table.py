@@ -1,8 +1,9 @@
-"""Writes the tables of `docs/metrics.md` from the code's catalogue of metrics.
+"""Generates the tables in `docs/metrics.md` from the metric definitions.
 
     python tools/metrics_table.py [--check]
 
-They stand between `<!-- metrics -->` and `<!-- end -->`. `--check` writes nothing and fails if they are old.
+The tables go between `<!-- metrics -->` and `<!-- end -->`. With `--check`, the script fails if they are out
+of date.
 """
 
 from __future__ import annotations
@@ -14,44 +15,41 @@ from pathlib import Path
 from kvnode.observability.metrics.definitions import SECTIONS, Family
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "metrics.md"
-PLACE = re.compile(r"(<!-- metrics -->\n).*?(<!-- end -->)", re.DOTALL)
+BLOCK = re.compile(r"(<!-- metrics -->\n).*?(<!-- end -->)", re.DOTALL)
 SUFFIXES = {"counter": "_total", "info": "_info"}
 
 
-def shown(family: Family) -> str:
-    """The name that queries use; of a histogram what `_bucket`, `_count` and `_sum` are added to."""
+def query_name(family: Family) -> str:
+    """Return the name that queries use. For a histogram, queries append `_bucket`, `_count` or `_sum`."""
     return family.name + SUFFIXES.get(family.kind, "")
 
 
 def tables() -> str:
-    """A table a section."""
+    """Return one Markdown table per section."""
     lines: list[str] = []
     for title, families in SECTIONS.items():
         lines += ["", f"### {title}", "", "| metric | kind | labels | meaning |", "|---|---|---|---|"]
         for family in families:
             labels = ", ".join(f"`{label}`" for label in family.labels)
             kind = "gauge" if family.kind == "info" else family.kind
-            lines.append(f"| `{shown(family)}` | {kind} | {labels} | {family.help} |")
+            lines.append(f"| `{query_name(family)}` | {kind} | {labels} | {family.help} |")
     return "\n".join([*lines, "", ""])
 
 
-def written(text: str) -> str:
-    """The page with its tables as the catalogue is now."""
-    return PLACE.sub(lambda found: found[1] + tables() + found[2], text)
+def update_page(text: str) -> str:
+    """Return the page's text with up-to-date tables."""
+    return BLOCK.sub(lambda match: match[1] + tables() + match[2], text)
 
 
 def main(arguments: list[str]) -> int:
-    """Write, or check; the exit status."""
+    """Update or check the page, and return the exit code."""
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
     before = PAGE.read_text(encoding="utf-8")
-    after = written(before)
+    after = update_page(before)
     if arguments and before != after:
-        print(
-            f"{PAGE.name}: its tables are not the catalogue; run python tools/metrics_table.py",
-            file=sys.stderr,
-        )
+        print(f"{PAGE.name} is out of date; run python tools/metrics_table.py", file=sys.stderr)
         return 1
     PAGE.write_text(after, encoding="utf-8")
     return 0

@@ -1,4 +1,4 @@
-# What the alerts do, on made-up series: promtool test rules alerts.test.yml
+# Tests the alerts on synthetic series. Run: promtool test rules alerts.test.yml
 rule_files:
   - alerts.yml
 
@@ -23,8 +23,9 @@ tests:
             exp_annotations:
               summary: a cannot be scraped
               description: >-
-                The process has ended, its machine is away, or its event loop does not answer (/metrics says 503 then). The
-                others serve as long as a majority of each shard is up. Look at kvctl status and the node's log; start it again.
+                The process has exited, its host is unreachable, or its event loop is stuck and /metrics
+                returns 503. The cluster keeps serving while a majority of each shard's replicas is up. Check
+                `kvctl status` and the node's log, then restart the node.
               runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
 
   - name: a node that crashes every three minutes, one that was upgraded, one that is left alone
@@ -180,7 +181,7 @@ tests:
         exp_samples:
           - labels: '{alertname="KvnodeCertificateExpires", instance="a"}'
             value: 1
-          - labels: '{alertname="KvnodeRowDamaged", instance="b"}'
+          - labels: '{alertname="KvnodeRowCorrupt", instance="b"}'
             value: 1
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 14h

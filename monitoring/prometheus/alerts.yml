@@ -1,12 +1,13 @@
-# Alerts for a kvnode cluster. What each metric means: docs/metrics.md. The bounds suit nodes in one data centre with SSDs and the
-# default configuration; critical ones deserve a page, warnings a look in the morning.
+# Prometheus alerts for a kvnode cluster. The metrics are described in docs/metrics.md. The thresholds suit
+# nodes in one data center with SSDs and the default configuration. Critical alerts should page an operator,
+# and warnings can wait for working hours.
 #
-# Check: promtool check rules alerts.yml; and what they do: promtool test rules alerts.test.yml
+# To validate the rules, run `promtool check rules alerts.yml` and `promtool test rules alerts.test.yml`.
 groups:
   - name: kvnode-ratios
     rules:
-      # The share of requests that failed for want of the cluster. Comparisons that failed, lost races and wrong requests are
-      # answers, and no failures.
+      # The share of requests that failed because of the cluster. Failed comparisons, conflicts and invalid
+      # requests do not count as errors.
       - record: kvnode:request_errors:ratio_rate5m
         expr: >-
           sum(rate(kvnode_requests_total{operation=~"put|get|delete|range|txn",outcome=~"CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"}[5m]))
@@ -33,18 +34,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: >-
-            The process has ended, its machine is away, or its event loop does not answer (/metrics says 503 then). The others
-            serve as long as a majority of each shard is up. Look at kvctl status and the node's log; start it again.
+            The process has exited, its host is unreachable, or its event loop is stuck and /metrics returns
+            503. The cluster keeps serving while a majority of each shard's replicas is up. Check `kvctl
+            status` and the node's log, then restart the node.
           runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
 
       - alert: KvnodeRestartsOften
         expr: delta(kvnode_incarnation[30m]) > 3
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} was started {{ $value | humanize }} times in half an hour"
+          summary: "{{ $labels.instance }} restarted {{ $value | humanize }} times in 30 minutes"
           description: >-
-            It crashes, or its watchdog finds it stuck, and it is started again; or somebody restarts it. A unit that fails six
-            times in ten minutes stays down by itself, a slower loop only shows here. The journal has what each life ended with.
+            The node is crashing, being killed by its watchdog, or being restarted manually. systemd stops
+            restarting a unit that fails six times in ten minutes, but only this alert detects a slower crash
+            loop. Check the journal for the reason of each exit.
           runbook: docs/operations.md#a-node-was-started-often
 
       - alert: KvnodePeerFailed
@@ -52,10 +55,11 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.peer }} is FAILED in the eyes of another node"
+          summary: "{{ $labels.peer }} is reported as FAILED by another node"
           description: >-
-            kvctl events says who found out, when and why. If only some nodes see it so, a link is broken and not the node:
-            compare kvctl members at each of them.
+            Run `kvctl events` to see which node detected the failure, when and why. If only some nodes report
+            it, a network link is down and the node itself may be healthy. Compare kvnode_peer_state across
+            the nodes.
           runbook: docs/operations.md#a-node-is-down-or-failed-in-others-eyes
 
       - alert: KvnodeShardWithoutLeader
@@ -65,38 +69,41 @@ groups:
         annotations:
           summary: "shard {{ $labels.shard }} has no leader"
           description: >-
-            Strong requests to it fail with NO_LEADER. An election takes about a second: after this long a majority of its
-            replicas is not up, or cannot reach each other. kvctl topology names the replicas, kvctl status which of them answer.
+            Strong requests to this shard fail with NO_LEADER. An election takes about a second, so a majority
+            of the replicas is probably down or partitioned. Run `kvctl topology` to list the replicas and
+            `kvctl status` to see which of them respond.
           runbook: docs/operations.md#a-shard-has-no-leader-or-changes-it-often
 
       - alert: KvnodeElectionsOften
         expr: sum by (shard) (increase(kvnode_elections_won_total[15m])) > 4
         labels: { severity: warning }
         annotations:
-          summary: "shard {{ $labels.shard }} changed its leader {{ $value | humanize }} times in 15 minutes"
+          summary: "shard {{ $labels.shard }} changed leader {{ $value | humanize }} times in 15 minutes"
           description: >-
-            Each costs its writers a second or two. kvctl availability names the causes: leaders whose event loop or disk
-            stalls (see KvnodeEventLoopLag, KvnodeFsyncSlow), or a link that comes and goes.
+            Each election blocks the shard's writes for a second or two. Run `kvctl availability` to see the
+            causes. Common ones are a flapping network link and a leader whose event loop or disk stalls (see
+            KvnodeEventLoopLag and KvnodeFsyncSlow).
           runbook: docs/operations.md#a-shard-has-no-leader-or-changes-it-often
 
       - alert: KvnodeErrorBudgetBurnsFast
         expr: kvnode:request_errors:ratio_rate5m > 14.4 * 0.001 and kvnode:request_errors:ratio_rate1h > 14.4 * 0.001
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests fail"
+          summary: "{{ $value | humanizePercentage }} of requests are failing"
           description: >-
-            At this rate the errors that 99.9 % permits for 30 days are used up in two days. kvctl stats --over 10 shows which
-            node and which outcome; kvctl trace list the requests themselves.
+            At this rate, the 30-day error budget of a 99.9 % objective is used up in two days. Run `kvctl
+            stats --duration 10` to see the errors by node and outcome, and `kvctl trace list` to see
+            individual requests.
           runbook: docs/latency.md
 
       - alert: KvnodeErrorBudgetBurns
         expr: kvnode:request_errors:ratio_rate30m > 6 * 0.001 and kvnode:request_errors:ratio_rate6h > 6 * 0.001
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of requests fail, for hours"
+          summary: "{{ $value | humanizePercentage }} of requests have been failing for hours"
           description: >-
-            At this rate the errors that 99.9 % permits for 30 days are used up in five days. By outcome:
-            sum by (outcome) (rate(kvnode_requests_total[30m])).
+            At this rate, the 30-day error budget of a 99.9 % objective is used up in five days. To see the
+            errors by outcome, query sum by (outcome) (rate(kvnode_requests_total[30m])).
           runbook: docs/latency.md
 
       - alert: KvnodeWritesSlow
@@ -106,10 +113,11 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the 99th percentile of strong writes is {{ $value | humanizeDuration }}"
+          summary: "the p99 latency of strong writes is {{ $value | humanizeDuration }}"
           description: >-
-            kvctl latency shows in which stage the time goes, kvctl trace explain why the slowest were slow. Usual causes: a
-            disk (KvnodeFsyncSlow), a busy event loop (KvnodeEventLoopLag), locks of long transactions.
+            Run `kvctl latency` to find the slow stage and `kvctl trace explain` to analyze the slowest
+            requests. Common causes are a slow disk (KvnodeFsyncSlow), a busy event loop (KvnodeEventLoopLag)
+            and locks held by long transactions.
           runbook: docs/latency.md
 
       - alert: KvnodeReadsSlow
@@ -119,10 +127,10 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "the 99th percentile of strong reads is {{ $value | humanizeDuration }}"
+          summary: "the p99 latency of strong reads is {{ $value | humanizeDuration }}"
           description: >-
-            A strong read waits for a heartbeat round to a majority, and for transactions that have locked its key; kvctl latency
-            shows which (read_index, lock_wait).
+            A strong read waits for a heartbeat round to a majority (stage read_index) and for transactions
+            that have locked its key (stage lock_wait). Run `kvctl latency` to see which stage is slow.
           runbook: docs/latency.md
 
       - alert: KvnodeFsyncSlow
@@ -131,20 +139,21 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: the 99th percentile of fsync is {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }}: the p99 latency of fsync is {{ $value | humanizeDuration }}"
           description: >-
-            Every strong write waits for the fsync of its leader and of one more replica. What else writes to this disk? Is it
-            about to fail (SMART, the kernel's log)? kvctl transfer moves leaderships away meanwhile.
+            Every strong write waits for an fsync on a majority of replicas, including the leader. Check for
+            other writers on this disk, and check SMART data and the kernel log for hardware errors.
+            Meanwhile, use `kvctl transfer-leader` to move leaders off this node.
           runbook: docs/latency.md
 
       - alert: KvnodeDiskStalled
         expr: max_over_time(kvnode_wal_wait_seconds[1m]) > 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }}: a write of the log has been waiting for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }}: a WAL write has been blocked for {{ $value | humanizeDuration }}"
           description: >-
-            The disk hangs. The node gives its leaderships up by itself and takes part again when the disk moves. See the
-            kernel's log; if it lasts, stop the node and replace the disk.
+            The disk is stalled. The node gives up leadership automatically and rejoins when the disk
+            recovers. Check the kernel log. If the stall persists, stop the node and replace the disk.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
       - alert: KvnodeDiskNearlyFull
@@ -152,9 +161,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk left"
+          summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of disk space left"
           description: >-
-            When nothing is left, writes are refused. Free space, enlarge the disk or storage.quota_bytes, or delete keys.
+            The node rejects writes when it runs out of space. Free some space, enlarge the disk, raise
+            storage.quota_bytes, or delete keys.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
       - alert: KvnodeDiskFillsUp
@@ -162,10 +172,11 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: at this rate the disk is full within six hours"
+          summary: "{{ $labels.instance }}: the disk will be full within six hours at the current rate"
           description: >-
-            kvnode_wal_size_bytes and kvnode_store_size_bytes say whether it is this node that grows. A log that grows waits for
-            flushes, or for a follower that lags; a store, for keys to be deleted.
+            Check kvnode_wal_size_bytes and kvnode_store_size_bytes to see whether kvnode is using the space.
+            The WAL grows when flushes are slow or a follower lags. If the store grows, delete keys or add
+            space.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
       - alert: KvnodeStoreNearlyFull
@@ -184,17 +195,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is full and rejects writes that add data"
           description: >-
-            Reads, deletes and expiry still work. Delete keys, or give the node more space; writes resume by themselves.
+            Reads, deletes and expiry still work. Delete keys, or give the node more space. Writes then resume
+            automatically.
           runbook: docs/operations.md#the-store-is-full
 
       - alert: KvnodeOutOfSpace
         expr: kvnode_out_of_space == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has no disk space left and refuses writes"
+          summary: "{{ $labels.instance }} is out of disk space and rejects all writes"
           description: >-
-            Reads go on, and writes by itself once there is space: free some on the data directory's file system, or raise
-            storage.quota_bytes.
+            Reads still work. Free space in the data directory's file system, or raise storage.quota_bytes.
+            Writes then resume automatically.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
       - alert: KvnodeFollowerLags
@@ -204,8 +216,9 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} is {{ $value | humanize }} log entries behind"
           description: >-
-            It is slow or away; behind replication.entries_retained entries it needs a snapshot. As long as it lags, a majority
-            has one node less to spare. Look at its disk, its event loop and its network.
+            The follower is slow or unreachable, so its shards tolerate one failure fewer. If it falls more
+            than replication.entries_retained entries behind, it needs a snapshot. Check its disk, event loop
+            and network.
           runbook: docs/operations.md#a-follower-is-behind
 
       - alert: KvnodeReplicaStale
@@ -213,10 +226,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} may be {{ $value | humanizeDuration }} behind"
+          summary: "{{ $labels.instance }} may lag behind its leaders by {{ $value | humanizeDuration }}"
           description: >-
-            Bounded reads there are passed on to leaders, eventual ones see old values. It does not hear a leader, or applies
-            more slowly than is written (kvnode_shard_apply_lag_entries).
+            This node forwards bounded reads to the leaders and returns old values for eventual reads. Either
+            it cannot reach a leader, or it applies entries too slowly. Check kvnode_shard_apply_lag_entries.
           runbook: docs/operations.md#a-follower-is-behind
 
       - alert: KvnodeQueueNearlyFull
@@ -224,10 +237,12 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: queue {{ $labels.queue }} is {{ $value | humanizePercentage }} full"
+          summary: >-
+            {{ $labels.instance }}: queue {{ $labels.queue }} is {{ $value | humanizePercentage }} full
           description: >-
-            Beyond that, requests are refused as OVERLOADED. More load than the cluster takes, or something it waits for: a
-            majority (proposals, reads, eventual), a leader (leader, forwards), long transactions (locks, transactions).
+            When the queue is full, requests are rejected as OVERLOADED. Either the load is too high or the
+            queue is blocked. The proposals, reads and eventual queues wait for a majority. The leader and
+            forwards queues wait for a leader. The locks and transactions queues wait for long transactions.
           runbook: docs/operations.md#a-queue-is-nearly-full
 
       - alert: KvnodeTransactionStuck
@@ -237,8 +252,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: a transaction has held locks for {{ $value | humanizeDuration }}"
           description: >-
-            Its anchor cannot be asked: is that shard without a leader? kvctl txn list names it, kvctl txn resolve ends it as
-            its anchor says.
+            The transaction's anchor shard is probably unreachable, so check that it has a leader. Run `kvctl
+            txn list` to find the transaction and `kvctl txn resolve` to apply the anchor's decision.
           runbook: docs/operations.md#a-transaction-is-stuck
 
       - alert: KvnodeEventLoopLag
@@ -246,10 +261,11 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: its event loop was late by {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }}: the event loop stalled for {{ $value | humanizeDuration }}"
           description: >-
-            Everything in the node waits so long now and then; from 0.6 s on, others suspect it. Is its processor shared, does it
-            swap, are its values or ranges very large? kvnode_gc_pause_seconds shows Python's own part.
+            A stall delays every request on the node, and peers suspect the node after 0.6 s. Check for CPU
+            contention, swapping, and very large values or ranges. kvnode_gc_pause_seconds shows the pauses
+            that Python's garbage collector causes.
           runbook: docs/latency.md
 
       - alert: KvnodeClockSkew
@@ -257,39 +273,45 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: the cluster's clocks disagree"
+          summary: "{{ $labels.instance }}: clock skew detected in the cluster"
           description: >-
-            Somebody's clock is ahead of this machine's. Eventual writes may be ordered wrongly by so much; above
-            clock.skew_ms_max messages' stamps are refused. Check NTP on every node: the one for which this alert does not
-            fire is the one that is ahead.
+            Another node's clock is ahead of this node's. Eventual writes may be misordered by up to the skew,
+            and timestamps more than clock.skew_ms_max ahead are rejected. Check NTP on every node. The node
+            for which this alert does not fire is the one that is ahead.
           runbook: docs/operations.md#the-clocks-disagree
 
-      - alert: KvnodeWireRefuses
+      - alert: KvnodeGrpcLimitExceeded
         expr: sum by (instance, limit) (increase(kvnode_grpc_rejected_total[10m])) > 10
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value | humanize }} calls or connections ran into the limit {{ $labels.limit }}"
+          summary: >-
+            {{ $labels.instance }}: {{ $value | humanize }} calls or connections exceeded the limit {{
+            $labels.limit }}
           description: >-
-            A client that floods, is too slow, or sends too much. The node's log names it ("closed the connection from ...").
+            A client is sending too many requests or too much data, or is too slow. The node's log has the
+            addresses of the connections that it closed.
           runbook: docs/operations.md#a-limit-of-the-transport-refuses
 
       - alert: KvnodeCertificateExpires
         expr: kvnode_certificate_expires_seconds < kvnode_certificate_warning_seconds
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: {{ $labels.kind }} {{ $labels.user }} ends in {{ $value | humanizeDuration }}"
+          summary: >-
+            {{ $labels.instance }}: {{ $labels.kind }} {{ $labels.user }} expires in {{ $value |
+            humanizeDuration }}
           description: >-
-            From then on its holder is refused. Renew a certificate by `kvctl cert renew`, an authority by `kvctl cert rotate`, a
-            token by `kvctl token new`.
+            An expired credential is rejected. Renew a certificate with `kvctl cert renew`, rotate a CA with
+            `kvctl cert rotate`, or create a token with `kvctl token new`.
           runbook: docs/operations.md#a-certificate-ends
 
-      - alert: KvnodeRowDamaged
+      - alert: KvnodeRowCorrupt
         expr: kvnode_corrupt_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: a stored row has failed its checksum"
           description: >-
-            The node repairs the shard from another replica by itself, but its disk or its memory has changed data. Check both.
+            The node repairs the shard from another replica automatically. The corruption points to a faulty
+            disk or faulty memory, so check both.
           runbook: docs/operations.md#a-stored-row-is-damaged
 
       - alert: KvnodeBackupTooOld
@@ -297,7 +319,8 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: No good backup is known that is younger than 13 hours
+          summary: "no backup has succeeded in the last 13 hours"
           description: >-
-            Two runs of kvnode-backup.service have failed or not taken place, or node_exporter does not show its backup.prom.
+            Two runs of kvnode-backup.service have failed or did not start, or node_exporter is not exporting
+            its backup.prom file. Check the service's journal.
           runbook: docs/operations.md#back-up

@@ -1,9 +1,11 @@
-"""Serves `/metrics` over HTTP, for Prometheus.
+"""The HTTP server that exposes `/metrics` to Prometheus.
 
-Owns a thread with an event loop of its own, so that making text of a scrape keeps no request waiting, and so that it can say
-when the node's event loop does not answer: 503, which Prometheus counts as down, while `kvnode_event_loop_lag_seconds` is what
-one would like to know. The values are read on the node's loop (`metrics.Metrics.read`). Knows GET and HEAD of `/metrics` and of
-`/`, and neither keep-alive nor bodies. Whoever connects gets a bounded time, and of scrapes there are only a few at once.
+The server runs on its own thread and event loop. Formatting a scrape therefore does not block the node's
+event loop, and the server can return 503 when that loop is stuck, which Prometheus counts as down. Only the
+values are read on the node's loop, by `Metrics.read`.
+
+The server supports GET and HEAD of `/metrics` and `/`, without keep-alive or request bodies. It limits the
+size of a request, the duration of a connection, and the numbers of connections and concurrent scrapes.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple
 
+import h11
 import structlog
 from prometheus_client import make_wsgi_app
 
@@ -30,29 +33,29 @@ from kvwire.server.listener import Listener
 logger = structlog.get_logger(__name__)
 
 SCRAPES_MAX = 4
-"""Answered at once; one more gets 503. Each costs the process some milliseconds, and nobody needs more."""
+"""The limit on concurrent scrapes. Each costs milliseconds of CPU time, so further ones get a 503."""
 CONNECTION_TIME_MAX: Seconds = 10.0
-"""From a connection's beginning to its end."""
+"""The time after which the server closes a connection, whatever its state."""
 STOP_MAX: Seconds = 0.3
-"""How long the thread may take to end; it does not keep the process."""
+"""How long `stop` waits for the thread. It is a daemon thread, so it cannot keep the process alive."""
 LOOP_WAIT_MAX: Seconds = 2.0
-"""How long the node's event loop has to answer. Prometheus waits for 10 seconds by default."""
+"""How long a scrape waits for the node's event loop. Prometheus's default timeout is 10 seconds."""
 REQUEST_SIZE_BYTES_MAX = 16 * 1024
 TEXT = "text/plain; charset=utf-8"
 
 
 class Request(NamedTuple):
-    """What matters of one."""
+    """The parts of an HTTP request that the server uses."""
 
     method: str
     path: str
     query: str
     headers: Mapping[str, str]
-    """By lower-case names."""
+    """The header values, by lower-case name."""
 
 
 class Response(NamedTuple):
-    """As it is sent."""
+    """An HTTP response. `status` holds the code and the reason phrase, such as "200 OK"."""
 
     status: str
     headers: list[tuple[str, str]]
@@ -60,28 +63,35 @@ class Response(NamedTuple):
 
 
 class MetricsServer:
-    """From `start` to `stop`."""
+    """Serves one node's metrics over HTTP from a background thread."""
 
     def __init__(self, listen: str, metrics: Metrics, loop: asyncio.AbstractEventLoop) -> None:
-        """`listen`: "host:port"; port 0: any. `loop`: the node's."""
+        """Create the server without starting it.
+
+        Args:
+            listen: The "host:port" to listen on. Port 0 selects a free port.
+            metrics: The source of the values.
+            loop: The node's event loop, on which the values are read.
+        """
         self._listen = listen
         self._metrics = metrics
         self._node_loop = loop
         self._name = metrics.sources.node.me.node
         self._exposition = Exposition()
         self._app = make_wsgi_app(self._exposition.registry)
-        self._connections = self._scrapes = 0
+        self._connections = 0
+        self._scrapes = 0
         self._loop: asyncio.AbstractEventLoop
-        self._over = asyncio.Event()
+        self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="metrics", daemon=True)
         self._sockets: list[Any] = []
 
     def start(self) -> str:
-        """Listens; answers "host:port". Raises OSError when the address cannot be had."""
+        """Start listening and return the bound "host:port". Raise OSError if the address is unavailable."""
         try:
             self._sockets = addresses.listen(addresses.parse(as_target(self._listen)), reuse_port=False)
             for sock in self._sockets:
-                sock.listen()  # (Only now the address is known to be free.)
+                sock.listen()  # An address conflict may only show here, not in bind().
         except (OSError, ValueError) as error:
             for sock in self._sockets:
                 sock.close()
@@ -92,9 +102,9 @@ class MetricsServer:
         return f"{host}:{self._sockets[0].getsockname()[1]}"
 
     async def stop(self) -> None:
-        """Closes everything; scrapes under way get no answer."""
+        """Close the listeners and all connections. Scrapes in flight get no response."""
         if self._thread.is_alive():
-            self._loop.call_soon_threadsafe(self._over.set)
+            self._loop.call_soon_threadsafe(self._stopping.set)
             await asyncio.get_running_loop().run_in_executor(None, self._thread.join, STOP_MAX)
 
     def _run(self) -> None:
@@ -102,19 +112,17 @@ class MetricsServer:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 runner.run(self._serve())
         except Exception:
-            logger.exception("metrics are no longer served")
+            logger.exception("the metrics server has crashed; restart the node to serve /metrics again")
 
     async def _serve(self) -> None:
         listeners = [Listener(self._loop, sock, self._connect) for sock in self._sockets]
-        await self._over.wait()
+        await self._stopping.wait()
         for listener in listeners:
             listener.close()
 
     def _connect(self) -> asyncio.StreamReaderProtocol:
         reader = asyncio.StreamReader(REQUEST_SIZE_BYTES_MAX, self._loop)
         return asyncio.StreamReaderProtocol(reader, self._on_connection, self._loop)
-
-    # ---- one connection ---------------------------------------------------------------------------------------------
 
     async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self._connections >= CONNECTIONS_MAX:
@@ -124,30 +132,29 @@ class MetricsServer:
         try:
             async with asyncio.timeout(CONNECTION_TIME_MAX):
                 request = parse(await reader.readuntil(b"\r\n\r\n"))
-                response = await self._answer(request)
+                response = await self._respond(request)
                 writer.write(encode(response, is_head=request is not None and request.method == "HEAD"))
                 await writer.drain()
                 writer.close()
                 await writer.wait_closed()
         except (OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # (Who is too slow, too long, or gone needs no answer.)
+            pass  # The client was too slow, sent too much or disconnected, so it gets no response.
         finally:
             self._connections -= 1
             writer.transport.abort()
 
-    async def _answer(self, request: Request | None) -> Response:
+    async def _respond(self, request: Request | None) -> Response:
         if request is None:
-            return plain("400 Bad Request", "this is not an HTTP request")
+            return plain("400 Bad Request", "malformed HTTP/1.x request, or no Host header")
         if request.method not in ("GET", "HEAD"):
             return plain("405 Method Not Allowed", "only GET and HEAD are allowed", ("Allow", "GET, HEAD"))
         if request.path == "/":
             return Response("200 OK", [("Content-Type", "text/html; charset=utf-8")], page(self._name))
         if request.path != "/metrics":
-            return plain("404 Not Found", "there is /metrics, and nothing else")
+            return plain("404 Not Found", "not found; the metrics are at /metrics")
         if self._scrapes >= SCRAPES_MAX:
-            return plain(
-                "503 Service Unavailable", f"{SCRAPES_MAX} scrapes are in progress already; try again later"
-            )
+            message = f"{SCRAPES_MAX} scrapes are in progress already; try again later"
+            return plain("503 Service Unavailable", message)
         self._scrapes += 1
         try:
             return await self._scrape(request)
@@ -158,15 +165,13 @@ class MetricsServer:
         try:
             readings = await asyncio.wait_for(self._read(), LOOP_WAIT_MAX)
         except TimeoutError:
-            return plain(
-                "503 Service Unavailable", f"the node's event loop has not answered for {LOOP_WAIT_MAX:.0f} s"
-            )
+            message = f"the node's event loop has not responded within {LOOP_WAIT_MAX:.0f} s"
+            return plain("503 Service Unavailable", message)
         except Exception as error:
-            logger.exception("metrics cannot be read")
-            return plain(
-                "500 Internal Server Error", f"metrics cannot be read: {error!r}; see the node's log"
-            )
-        # (From here on nothing waits: one scrape at a time has the exposition.)
+            logger.exception("failed to collect metrics")
+            message = f"failed to collect metrics: {error!r}; see the node's log"
+            return plain("500 Internal Server Error", message)
+        # There is no await below, so concurrent scrapes cannot overwrite each other's samples.
         self._exposition.readings = readings
         sent: list[Any] = []
         body = self._app(
@@ -182,47 +187,50 @@ class MetricsServer:
         return Response(sent[0], sent[1], b"".join(body))
 
     async def _read(self) -> list[Sample]:
-        """What the node's loop answers, if it does."""
-        answer: Future[list[Sample]] = Future()
-        self._node_loop.call_soon_threadsafe(self._fill, answer)
-        return await asyncio.wrap_future(answer)
+        """Collect the samples on the node's event loop."""
+        future: Future[list[Sample]] = Future()
+        self._node_loop.call_soon_threadsafe(self._collect, future)
+        return await asyncio.wrap_future(future)
 
-    def _fill(self, answer: Future[list[Sample]]) -> None:
-        """On the node's loop."""
-        if not answer.set_running_or_notify_cancel():
-            return  # Nobody waits for it any more.
+    def _collect(self, future: Future[list[Sample]]) -> None:
+        """Complete the future with the current samples. This runs on the node's event loop."""
+        if not future.set_running_or_notify_cancel():
+            return  # The scrape has timed out.
         try:
-            answer.set_result(self._metrics.read())
+            future.set_result(self._metrics.read())
         except Exception as error:
-            answer.set_exception(error)
+            future.set_exception(error)
 
 
 def parse(head: bytes) -> Request | None:
-    """A request from its head; None: it is none."""
-    lines = head.decode("latin-1").split("\r\n")
-    words = lines[0].split(" ")
-    if len(words) != 3 or not words[2].startswith("HTTP/1."):
+    """Parse a request line and its headers. Return None if they are not valid HTTP/1.x."""
+    connection = h11.Connection(h11.SERVER)
+    connection.receive_data(head)
+    try:
+        event = connection.next_event()
+    except h11.RemoteProtocolError:
         return None
-    path, _, query = words[1].partition("?")
-    headers = {
-        name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])
-    }
-    return Request(words[0], path, query, headers)
+    if not isinstance(event, h11.Request) or not event.http_version.startswith(b"1."):
+        return None
+    path, _, query = event.target.decode("latin-1").partition("?")
+    headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
+    return Request(event.method.decode("latin-1"), path, query, headers)
 
 
 def encode(response: Response, is_head: bool = False) -> bytes:
-    """A response as bytes, to HEAD without its body; the connection ends behind it."""
+    """Serialize a response with `Connection: close`. A response to HEAD has no body."""
     headers = [*response.headers, ("Content-Length", str(len(response.body))), ("Connection", "close")]
     lines = [f"HTTP/1.1 {response.status}", *(f"{name}: {value}" for name, value in headers), "", ""]
     return "\r\n".join(lines).encode("latin-1") + (b"" if is_head else response.body)
 
 
-def plain(status: str, words: str, *headers: tuple[str, str]) -> Response:
-    """A response of one line."""
-    return Response(status, [("Content-Type", TEXT), *headers], f"{words}\n".encode())
+def plain(status: str, message: str, *headers: tuple[str, str]) -> Response:
+    """Return a one-line text response."""
+    return Response(status, [("Content-Type", TEXT), *headers], f"{message}\n".encode())
 
 
 def page(name: str) -> bytes:
-    """What a person finds at `/`."""
+    """Return the HTML index page, which links to `/metrics`."""
     title = f"kvnode {html.escape(name)}"
-    return f'<!doctype html><title>{title}</title><h1>{title}</h1><p><a href="/metrics">metrics</a></p>\n'.encode()
+    link = '<a href="/metrics">metrics</a>'
+    return f"<!doctype html><title>{title}</title><h1>{title}</h1><p>{link}</p>\n".encode()

@@ -121,7 +121,10 @@ async def test_metrics_asked_for_come_as_prometheus_text() -> None:
 async def test_metrics_asked_for_as_openmetrics_and_compressed_come_so() -> None:
     """What Prometheus asks for by its Accept headers."""
     async with served() as one:
-        request = b"GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
+        request = (
+            b"GET /metrics HTTP/1.1\r\nHost: h\r\n"
+            b"Accept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
+        )
         status, headers, body = split(await one.ask(request))
         assert status == 200
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
@@ -141,7 +144,7 @@ async def test_metrics_asked_for_by_head_come_without_their_body() -> None:
 async def test_metrics_asked_for_by_name_come_alone() -> None:
     """`name[]`, as Prometheus's library has it."""
     async with served() as one:
-        _, _, body = split(await one.ask(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\n\r\n"))
+        _, _, body = split(await one.ask(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\nHost: h\r\n\r\n"))
         assert [line for line in body.splitlines() if not line.startswith(b"#")] == [
             b'kvnode_peer_phi{peer="n2"} 0.5'
         ]
@@ -150,13 +153,15 @@ async def test_metrics_asked_for_by_name_come_alone() -> None:
 @pytest.mark.parametrize(
     ("request_", "status", "word"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", 200, b'kvnode n&lt;1&gt;</h1><p><a href="/metrics">'),
-        (b"GET /other HTTP/1.1\r\n\r\n", 404, b"there is /metrics"),
-        (b"GET /metrics/ HTTP/1.1\r\n\r\n", 404, b"there is /metrics"),
-        (b"POST /metrics HTTP/1.1\r\nContent-Length: 0\r\n\r\n", 405, b"only GET"),
-        (b"GET /metrics\r\n\r\n", 400, b"not an HTTP request"),
-        (b"\x16\x03\x01\r\n\r\n", 400, b"not an HTTP request"),
-        (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"not an HTTP request"),
+        (b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", 200, b'kvnode n&lt;1&gt;</h1><p><a href="/metrics">'),
+        (b"GET /other HTTP/1.1\r\nHost: h\r\n\r\n", 404, b"are at /metrics"),
+        (b"GET /metrics/ HTTP/1.1\r\nHost: h\r\n\r\n", 404, b"are at /metrics"),
+        (b"POST /metrics HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n", 405, b"only GET"),
+        (b"GET / HTTP/1.0\r\n\r\n", 200, b"<h1>"),
+        (b"GET /metrics HTTP/1.1\r\n\r\n", 400, b"no Host header"),
+        (b"GET /metrics\r\n\r\n", 400, b"malformed HTTP"),
+        (b"\x16\x03\x01\r\n\r\n", 400, b"malformed HTTP"),
+        (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"malformed HTTP"),
     ],
 )
 async def test_request_of_another_kind_is_answered_without_reading_the_node(
@@ -176,7 +181,7 @@ async def test_event_loop_that_does_not_answer_is_503(monkeypatch: pytest.Monkey
     async with served(answers=False) as one:
         status, _, body = split(await one.ask())
         assert status == 503
-        assert b"event loop has not answered" in body
+        assert b"event loop has not responded" in body
         one.loop.run()
         assert one.values.reads == 0
         monkeypatch.setattr(server, "LOOP_WAIT_MAX", 10.0)
@@ -221,7 +226,7 @@ async def test_connections_beyond_the_bound_are_closed_and_others_served(
         idle = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
         assert await one.ask() == b""
         for _, writer in idle:
-            writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
         for reader, writer in idle:
             assert split(await reader.read())[0] == 200
             writer.close()

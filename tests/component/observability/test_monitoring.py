@@ -152,11 +152,11 @@ def test_dashboard_loads_where_its_source_and_nodes_can_be_chosen() -> None:
 def test_docs_have_a_row_for_each_metric() -> None:
     """The tables are the catalogue (run python tools/metrics_table.py), and the text names nothing else."""
     text = metrics_table.PAGE.read_text()
-    assert metrics_table.written(text) == text
-    known = names_of_samples() | {metrics_table.shown(family) for family in FAMILIES}
+    assert metrics_table.update_page(text) == text
+    known = names_of_samples() | {metrics_table.query_name(family) for family in FAMILIES}
     named = set(NAME.findall(text))
     assert named <= known
-    assert {metrics_table.shown(family) for family in FAMILIES} <= named
+    assert {metrics_table.query_name(family) for family in FAMILIES} <= named
     assert LIBRARYS - {"up"} <= named
 
 
