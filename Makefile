@@ -1,17 +1,20 @@
 # kvnode: `make help` lists the targets.
 
-# The first interpreter that is new enough and really runs: a version manager has shims for versions that are not active.
+# The first interpreter that is new enough and runs. Version managers also have shims for inactive versions.
 PYTHON ?= $(shell for name in python3.11 python3 python3.12 python3.13 python3.14 python3.15; do \
 	$$name -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && command -v $$name && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.set-up
+SLOW_STAMP := $(VENV)/.set-up-slow
 PYTEST := $(BIN)/python -m pytest
-# Debian has a package of its own for what brings pip into a new environment; a pip that is there does that as well.
+# Debian ships ensurepip in a separate package. Without it, the system's pip installs pip into .venv.
 VENV_OF_PYTHON = if "$(PYTHON)" -c 'import ensurepip' 2>/dev/null; then "$(PYTHON)" -m venv $(VENV); else \
 	"$(PYTHON)" -m venv --without-pip $(VENV) && "$(PYTHON)" -m pip --quiet --python $(BIN)/python install pip; fi
-# What is installed in .venv has the versions that the last commit was tested with.
+# Everything in .venv has the version that constraints.txt pins.
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+# Prints the dependencies of the given distributions, such as "kvnode[dev]", without the project's own packages.
+REQUIREMENTS := $(BIN)/python -B -c 'import sys; from tools import wheels; print(*wheels.requirements(*sys.argv[1:]), sep="\n")'
 MINUTES ?= 2
 SEEDS ?= 50
 SCENARIO ?= all
@@ -31,10 +34,31 @@ REPEATED_TESTS := $(addprefix tests/,unit golden sim/directed component/kvwire c
 # With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
 WHEEL_PYTHON := PYTHONSAFEPATH=1 PATH="$(CURDIR)/.venv-wheel/bin:$(CURDIR)/$(BIN):$$PATH" .venv-wheel/bin/python
 WHEEL_PYTEST := $(WHEEL_PYTHON) -m pytest -o pythonpath=
-# These tests notice first that a dependency behaves differently.
+# These tests are the first to fail when a new release of a dependency behaves differently.
 DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/golden tests/integration/test_serve.py \
 	$(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py)
-# Where `make install` puts things, each below DESTDIR, and the interpreter that installed nodes run with.
+# These tests exercise every direct dependency. `make test-slow` runs them with the lowest allowed versions.
+LOWEST_TESTS := tests/integration/test_serve.py \
+	tests/integration/test_transactions.py::test_txn_over_shards_takes_the_branch_that_its_comparisons_say \
+	tests/integration/test_trace_commands.py::test_traces_of_all_operations_are_explained_by_their_stages \
+	tests/unit/api \
+	tests/unit/config/test_settings.py \
+	tests/unit/security/test_certificates.py \
+	tests/unit/kvclient/test_hashing.py \
+	$(patsubst %,tests/unit/kvctl/bench/test_%.py,results runner) \
+	$(patsubst %,tests/unit/kvctl/traces/test_%.py,store waterfall) \
+	$(patsubst %,tests/unit/observability/test_%.py,logging recorder tracing) \
+	$(patsubst %,tests/unit/storage/test_%.py,records snapshot store table) \
+	$(patsubst %,tests/component/kvclient/test_%.py,client failures package tracing transport) \
+	$(patsubst %,tests/component/kvctl/test_%.py,process stats usage_errors) \
+	tests/component/kvctl/bench/test_worker.py \
+	tests/component/observability/test_metrics_server.py \
+	tests/component/runtime/test_grpc_transport.py \
+	tests/sim/directed/api \
+	tests/sim/directed/observe/test_metrics.py
+# The tests find grpcurl in .venv.
+LOWEST_PYTEST := PATH="$$PATH:$(CURDIR)/$(BIN)" .venv-lowest/bin/python -m pytest -q -n $(JOBS) --dist loadfile
+# The directories of `make install`, each below DESTDIR.
 DESTDIR ?=
 appdir ?= /opt/kvnode
 bindir ?= /usr/local/bin
@@ -42,69 +66,87 @@ unitdir ?= /usr/lib/systemd/system
 sysusersdir ?= /usr/lib/sysusers.d
 tmpfilesdir ?= /usr/lib/tmpfiles.d
 examplesdir ?= /usr/share/kvnode/examples
-# A directory with the result of `make wheels`, which `make install` then takes instead of compiling.
+# A directory with the output of `make wheels`. If it is set, `make install` does not compile.
 WHEELS ?=
+# The interpreter that installed nodes run with.
 SYSTEM_PYTHON ?= /usr/bin/python3
 INSTALLER = "$(SYSTEM_PYTHON)" -B tools/install.py
 DIRECTORIES := destdir appdir bindir unitdir sysusersdir tmpfilesdir examplesdir
 destdir = $(DESTDIR)
-# Tests start nodes and kvctl by the hundred: Python may keep what it compiled, whatever the caller's environment says.
+# The tests start hundreds of Python processes, so always let them cache bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
+.PHONY: help setup setup-slow lock upgrade newest lowest-venv run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
 
 help: ## Print this list.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: $(STAMP) ## Make .venv with the server, the client, kvctl and the development tools; quick when nothing changed.
+setup: $(STAMP) ## Create or update .venv with the server, the client, kvctl and the development tools.
+
+setup-slow: $(SLOW_STAMP) ## Add Playwright and uv to .venv. They are large, and `make test` does not need them.
 
 $(BIN)/pip:
-	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer; none was found. Say PYTHON=/path/to/python3." >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer, but none was found. Set PYTHON=/path/to/python3." >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "kvnode needs Python 3.11 or newer; $(PYTHON) is older. Say PYTHON=/path/to/python3.11." >&2; exit 1; }
+		|| { echo "kvnode needs Python 3.11 or newer, but $(PYTHON) is older. Set PYTHON=/path/to/python3.11." >&2; exit 1; }
 	@{ $(VENV_OF_PYTHON); } \
-		|| { rm -rf $(VENV); echo "An environment needs Python's venv module: on Debian, apt-get install python3-venv." >&2; exit 1; }
+		|| { rm -rf $(VENV); echo "Cannot create $(VENV) without Python's venv module. On Debian, run: apt-get install python3-venv" >&2; exit 1; }
 
 # A dependency without a wheel for this Python needs its own build requirements, so only our packages skip build isolation.
 $(STAMP): constraints.txt pyproject.toml client/pyproject.toml | $(BIN)/pip
-	$(BIN)/python -B -c 'from tools import wheels; print(*wheels.requirements("kvnode[dev]", "kvnode-client[cli]"), sep="\n")' \
-		> $(VENV)/requirements.txt
+	$(REQUIREMENTS) "kvnode[dev]" "kvnode-client[cli]" > $(VENV)/requirements.txt
 	$(INSTALL) setuptools --requirement $(VENV)/requirements.txt
 	$(INSTALL) --no-build-isolation --no-deps -e ./client -e .
 	@touch $@
 
-upgrade: setup ## Move constraints.txt to the newest versions that pyproject.toml allows, show what moved, and run all tests.
-	$(BIN)/python tools/upgrade.py
+$(SLOW_STAMP): $(STAMP)
+	$(REQUIREMENTS) "kvnode[test-slow]" > $(VENV)/requirements-slow.txt
+	$(INSTALL) --requirement $(VENV)/requirements-slow.txt
+	@touch $@
+
+# `lock` and `upgrade` do not depend on `setup`, which fails while pyproject.toml contradicts constraints.txt.
+$(BIN)/uv: | $(BIN)/pip
+	$(INSTALL) uv
+
+lock: $(BIN)/uv ## Update constraints.txt after a change to pyproject.toml, keeping all pins that still fit.
+	$(BIN)/python tools/dependencies.py lock
+
+upgrade: $(BIN)/uv ## Move constraints.txt to the newest allowed versions, show the changes, and run all tests.
+	$(BIN)/python tools/dependencies.py upgrade
+	-git --no-pager diff --unified=0 constraints.txt
 	$(MAKE) --no-print-directory test test-slow
 
-newest: ## Run the quick tests with the newest version of everything, whatever constraints.txt says, in .venv-newest.
+lowest-venv: setup-slow ## Create .venv-lowest with the lowest dependency versions that pyproject.toml allows.
+	$(BIN)/python tools/dependencies.py lowest
+
+newest: ## Run the dependency tests in .venv-newest with the newest versions, ignoring constraints.txt.
 	"$(PYTHON)" -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check -e "./client[cli]" -e ".[dev]"
 	.venv-newest/bin/python -m pytest -q -n $(JOBS) --dist worksteal $(DEPENDENCY_TESTS)
 
-run: setup ## Run a one-node cluster in the foreground on 127.0.0.1:7401, for trying things out; data in build/local.
+run: setup ## Run a single-node cluster in the foreground on 127.0.0.1:7401, with its data in build/local.
 	$(BIN)/kvnode run --preset local --node.data_dir build/local
 
-demo: setup ## Start three nodes, break things, and show what the cluster does about it; TRANSPORT=kvwire or grpcio.
+demo: setup ## Start three nodes, inject failures, and show how the cluster recovers. TRANSPORT is kvwire or grpcio.
 	$(BIN)/kvctl demo $(if $(TRANSPORT),--transport $(TRANSPORT))
 
-quick: setup ## Check types, and run the house rules, the unit tests and the dialogues, except for the slow ones.
+quick: setup ## Check types, and run the lint, unit and golden tests that are not marked slow.
 	$(BIN)/mypy
 	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/lint tests/unit tests/golden
 
-test: ## The first tier, within seven minutes: set up, check, and run the fast tests and a few real clusters.
+test: ## Run the first tier in about seven minutes: all checks, the fast tests, and a few real clusters.
 	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
 	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(WHEEL_TESTS)
 
 test-sources: setup ## Run the fast tests on the sources.
 	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
-test-slow: wheel-venv workflows ## The second tier: every deterministic test that `make test` leaves out. `make tools` installs what it needs.
+test-slow: wheel-venv lowest-venv workflows ## Run the second tier: all other deterministic tests. Run `make tools` first.
 	$(PYTEST) -q $(PARALLEL) -m slow $(SOURCE_TESTS)
 	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
-	$(BIN)/python tools/lowest.py --quick
+	$(LOWEST_PYTEST) $(LOWEST_TESTS)
 	KVNODE_TRANSPORT=grpcio $(WHEEL_PYTEST) -q $(PARALLEL_FILES) -m "not any_transport" tests/integration
 	$(WHEEL_PYTEST) $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(WHEEL_TESTS)
 
@@ -117,110 +159,111 @@ workflows: ## Check the GitHub Actions workflows with actionlint.
 compiled-wheels: | $(BIN)/pip ## Compile the wheels that the tests use, unless the sources are unchanged.
 	$(BIN)/python -B -m tests.packaging.stage wheels
 
-wheel-venv: compiled-wheels setup ## Make .venv-wheel, in which the tests with real processes run on the compiled wheels.
+wheel-venv: compiled-wheels setup ## Create .venv-wheel, in which the tests with real processes run on the compiled wheels.
 	$(BIN)/python -m tests.packaging.stage venv
 
 coverage: export COVERAGE_DIRECTORY = $(CURDIR)/build/coverage
-coverage: setup ## Measure line and branch coverage, including subprocesses, of all tests or of TESTS; see build/coverage/index.html.
+coverage: setup-slow ## Measure line and branch coverage of all tests, or of TESTS, and write build/coverage/index.html.
 	rm -rf $(COVERAGE_DIRECTORY)
 	$(BIN)/coverage run -m pytest -q $(PARALLEL_FILES) $(or $(TESTS),$(SOURCE_TESTS) tests/integration); \
 		status=$$?; $(BIN)/python tools/coverage_report.py && exit $$status
 
-check: lint type proto-check house-rules ## Everything that needs no running code: style, types, protos, house rules.
+check: lint type proto-check house-rules ## Run all static checks: style, types, protos and project conventions.
 
 fmt: setup ## Format the code and sort its imports.
 	$(BIN)/ruff check --quiet --fix-only .
 	$(BIN)/ruff format .
 
-lint: setup ## Look for mistakes and unformatted code.
+lint: setup ## Run the linters and check the formatting.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-type: setup ## Check types, strictly.
+type: setup ## Check types with mypy in strict mode.
 	$(BIN)/mypy
 
 proto: setup ## Regenerate client/kvapi from protos/.
 	$(BIN)/python tools/proto.py generate
 
-proto-check: setup ## Check that client/kvapi is what protos/ generates; lint protos/ and look for breaking changes.
+proto-check: setup ## Check that client/kvapi is up to date, and that protos/ has no lint errors or breaking changes.
 	$(BIN)/python tools/proto.py check
 
-house-rules: setup ## Check the house rules: banned imports, docstrings, leftovers.
+house-rules: setup ## Check the project conventions in tests/lint.
 	$(PYTEST) -q tests/lint
 
 unit: setup ## Run the unit tests.
 	$(PYTEST) -q tests/unit
 
-unit-lowest: setup ## Run the unit tests, and a cluster, with the lowest versions of all dependencies that pyproject.toml allows.
-	$(BIN)/python tools/lowest.py
+unit-lowest: lowest-venv ## Run the unit and component tests, and a cluster, with the lowest allowed dependency versions.
+	$(LOWEST_PYTEST) tests/unit tests/component tests/sim/directed \
+		$(patsubst %,tests/integration/test_%.py,serve transactions trace_commands)
 
 packaging: wheel-venv ## Test the wheels, `make install` and `make uninstall`.
 	$(WHEEL_PYTEST) -q tests/packaging
 
-golden: setup ## Run the golden dialogues of the protocols.
+golden: setup ## Compare the protocols' message traces with the golden files.
 	$(PYTEST) -q tests/golden
 
-fuzz: setup ## Feed arbitrary and damaged bytes to all that reads from outside, EXAMPLES (10) times as often, for a round or SECONDS (60).
+fuzz: setup ## Fuzz all parsers of external input for SECONDS (60), with EXAMPLES (10) times the usual number of examples.
 	$(BIN)/python -m tests.fuzz.run --seconds $(or $(SECONDS),60) --factor $(or $(EXAMPLES),10)
 
 properties: setup ## Run the property tests outside tests/fuzz with new random examples.
 	$(PYTEST) -q $(PARALLEL) -m hypothesis --hypothesis-profile random tests/unit tests/component
 
-fuzz-wire: setup ## Fuzz the transport guided by coverage (atheris, which is installed for it), each role for SECONDS (60).
+fuzz-wire: setup ## Install atheris and fuzz the transport's server and client for SECONDS (60) each.
 	$(INSTALL) -e ".[fuzz]"
 	$(BIN)/python -m tests.fuzz.atheris_wire server -max_total_time=$(or $(SECONDS),60)
 	$(BIN)/python -m tests.fuzz.atheris_wire client -max_total_time=$(or $(SECONDS),60)
 
-sim: setup ## Run SEEDS (50) fresh seeds of the deterministic simulator, in SCENARIO (all), on all cores.
+sim: setup ## Run the deterministic simulator with SEEDS (50) new seeds in SCENARIO (all), on all cores.
 	$(BIN)/python -m tests.sim.run --seeds $(SEEDS) --scenario $(SCENARIO)
 
-sim-replay: setup ## Run a SEED of a SCENARIO again; WITHOUT="kill,pause" leaves faults out, TRACE=file keeps the whole trace.
-	@test -n "$(SEED)" || { echo "Which one? make sim-replay SCENARIO=crashes SEED=1f2e3d.42, as a failure prints it." >&2; exit 1; }
+sim-replay: setup ## Replay SEED in SCENARIO. WITHOUT="kill,pause" disables faults, and TRACE=file saves the full trace.
+	@test -n "$(SEED)" || { echo "SEED is not set. Example: make sim-replay SCENARIO=crashes SEED=1f2e3d.42" >&2; exit 1; }
 	$(BIN)/python -m tests.sim.run --scenario $(SCENARIO) --seed $(SEED) --without "$(WITHOUT)" $(if $(TRACE),--trace $(TRACE))
 
-sim-soak: setup ## Run as many fresh seeds as MINUTES (2) permit; failures do not end it.
+sim-soak: setup ## Run new simulator seeds for MINUTES (2), and continue after failures.
 	$(BIN)/python -m tests.sim.run --minutes $(MINUTES) --scenario $(SCENARIO) --keep-going --places
 
-nemesis: wheel-venv ## Break real nodes for MINUTES (2) under load, and judge what clients saw; SEED=... repeats a run's choices.
+nemesis: wheel-venv ## Inject faults into real nodes for MINUTES (2) and check the clients' history. SEED repeats a run.
 	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-endurance: wheel-venv ## Run real nodes for MINUTES (60) under load and faults: memory, descriptors and disk use must level off.
+endurance: wheel-venv ## Run real nodes under load and faults for MINUTES (60), and check for resource leaks.
 	$(WHEEL_PYTHON) -m tests.nemesis.endurance $(if $(filter-out file,$(origin MINUTES)),--minutes $(MINUTES))
 
-mutants: setup ## Put known bugs into the product, or ONLY one, one at a time: the simulator must find 95 % of them.
+mutants: setup ## Inject known bugs one at a time, or ONLY one. The simulator must detect 95 % of them.
 	$(BIN)/python -m tests.sim.mutants $(if $(ONLY),--only $(ONLY))
 
-integration: wheel-venv ## Run the tests with real processes and real disks; TRANSPORT=kvwire or grpcio carries gRPC in them.
+integration: wheel-venv setup-slow ## Run the tests with real processes and disks. TRANSPORT is kvwire or grpcio.
 	KVNODE_TRANSPORT=$(TRANSPORT) $(WHEEL_PYTEST) -q $(PARALLEL_FILES) tests/integration
 
-systemd-test: wheel-venv ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
+systemd-test: wheel-venv ## Test the unit files with a real systemd in namespaces. This needs root.
 	$(WHEEL_PYTEST) -q tests/systemd
 
-bench: setup ## Set kvnode beside etcd (on PATH, or ETCD=...), in five minutes; ARGS="--overload" or "--failover 20" for those.
+bench: setup ## Compare kvnode with etcd (on PATH, or ETCD=...) in five minutes. Try ARGS="--overload" or "--failover 20".
 	$(BIN)/python benchmarks/bench.py $(ARGS)
 
-curves: setup ## Measure how throughput grows with callers, values, shards, nodes and keys; ARGS="--only shards" for one of them.
+curves: setup ## Measure how throughput scales with clients, values, shards, nodes and keys. Try ARGS="--only shards".
 	$(BIN)/python benchmarks/curves.py $(ARGS)
 
-bench-wire: setup ## Measure kvwire beside grpcio, in five minutes; ARGS="--quick" takes one, "--million" looks for growth, too.
+bench-wire: setup ## Compare kvwire with grpcio in five minutes. ARGS="--quick" takes one, and "--million" checks for leaks.
 	$(BIN)/python benchmarks/wire.py $(ARGS)
 
-compiled: setup ## Compile the busiest modules in place, as `make install` does: up to three times the speed. Needs gcc and Python.h.
+compiled: setup ## Compile the hot modules in place, for up to three times the speed. This needs gcc and Python.h.
 	$(BIN)/python tools/compiled.py
 
-interpreted: ## Take `make compiled` back: after it, changes of compiled modules count only when it is run again.
+interpreted: ## Undo `make compiled`, so that edits of the compiled modules take effect again.
 	$(BIN)/python tools/compiled.py --clean
 
 wheels: setup ## Build the wheels of kvnode and kvnode-client into dist/.
 	$(BIN)/python tools/wheels.py dist
 
-install: ## Install kvnode in /opt/kvnode, its programs and systemd's files; below DESTDIR if given. Also an upgrade.
+install: ## Install or upgrade kvnode in /opt/kvnode, with its programs and systemd files, below DESTDIR if it is set.
 	@$(INSTALLER) install --wheels="$(WHEELS)" $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
 
-uninstall: ## Remove what `make install` put there; never configuration and data.
+uninstall: ## Remove the files of `make install`. Configuration and data are kept.
 	@$(INSTALLER) uninstall $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
 
-clean: ## Remove everything that is built, .venv too.
+clean: ## Remove all build output, caches and virtual environments.
 	rm -rf $(VENV) .venv-proto .venv-lowest .venv-newest .venv-wheel build client/build dist *.egg-info client/*.egg-info
 	rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find kvnode client tests tools -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,4 +1,4 @@
-"""Adds the compiled modules to what pyproject.toml says."""
+"""Adds the mypyc extension modules to the build. All other settings are in pyproject.toml."""
 
 import os
 import sys

@@ -1,10 +1,11 @@
-"""Which modules are compiled, and how: mypyc turns them into extension modules, from the same sources that run interpreted.
+"""Lists the modules that mypyc compiles, and builds them as extension modules.
 
-Owns the list. What stands in it takes the most time of a busy node, has no coroutines, and keeps the rules of
-`tests/lint/compiled.py`: mypyc gives some valid Python another meaning (docs/adr/0011-compiled-by-mypyc.md).
+    python tools/compiled.py            # compile both packages in place
+    python tools/compiled.py --clean    # remove the compiled modules
 
-    python tools/compiled.py            compiles both packages in place
-    python tools/compiled.py --clean    takes that back
+The listed modules are the hot paths of a busy node, and the same sources also run interpreted. They have no
+coroutines and follow the rules in `tests/lint/compiled.py`, because mypyc changes the meaning of some valid
+Python. See docs/adr/0011-compiled-by-mypyc.md.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 BUILD = "build/compiled"
-"""Below each package: the C sources, and what comes of them."""
+"""The directory for generated C sources and object files, relative to each package."""
 OFF = "KVNODE_COMPILED"
-"""Environment variable: 0 makes plain wheels, as for a machine without a compiler."""
+"""The environment variable that selects pure Python wheels when it is set to 0."""
 OPT_LEVEL = "KVNODE_OPT_LEVEL"
-"""Environment variable: the C compiler's -O, 2 by default."""
+"""The environment variable for the C compiler's optimization level, which defaults to 2."""
 
 CLIENT = (
     "kvcommon/hashing.py",
@@ -148,37 +149,36 @@ SERVER = (
     "kvnode/watch/watcher_group.py",
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}
-"""By the directory of their setup.py, relative to the checkout."""
+"""The compiled modules, by the directory of their setup.py."""
 
 
 def extensions(package: str) -> list[Any]:
-    """The extension modules for setuptools; none where a plain package is wanted, or no compiler is there."""
+    """Return the extension modules for setuptools, or none if compiling is disabled or impossible."""
     if not {"bdist_wheel", "build_ext"} & set(sys.argv) or os.environ.get(OFF) == "0":
         return []
     if not can_compile():
-        print(
-            "There is no C compiler, or no Python.h: the package will run interpreted, at a third to a half of the speed."
-        )
-        print("On Debian: apt-get install gcc python3-dev")
+        print("No C compiler or Python.h was found. The package will run interpreted, which is slower.")
+        print("To compile it on Debian, run: apt-get install gcc python3-dev")
         return []
     from mypyc.build import mypycify
 
     files = [f"--config-file={ROOT}/tools/mypyc.ini", *PACKAGES[package]]
-    # One library for each top-level package: calls between its modules are direct, and mypyc's runtime is in the caches once.
+    # Build one library per top-level package, so that its modules call each other directly and share one copy
+    # of mypyc's runtime.
     tops = sorted({module.split("/")[0] for module in PACKAGES[package]})
     groups: list[tuple[list[str], str | None]] = [
         ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled")
         for top in tops
     ]
     level = os.environ.get(OPT_LEVEL, "2")
-    made: list[Any] = mypycify(
+    modules: list[Any] = mypycify(
         files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD
     )
-    for extension in made:
-        # (The directory: findings/mypyc_group_in_a_package.sh.)
+    for extension in modules:
+        # The extra include directory works around findings/mypyc_group_in_a_package.sh.
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
-    return made
+    return modules
 
 
 def commands(package: str) -> dict[str, Any]:
@@ -186,8 +186,11 @@ def commands(package: str) -> dict[str, Any]:
     from setuptools.command.build_ext import build_ext
     from setuptools.command.sdist import sdist
 
-    class WithBuildInputs(sdist):
-        """Adds the files that the build reads. MANIFEST.in cannot name them: for the client they are outside the project."""
+    class SdistWithBuildInputs(sdist):
+        """An sdist command that adds the build's inputs.
+
+        MANIFEST.in cannot list them, because they are outside the client's project directory.
+        """
 
         def make_release_tree(self, base_dir: str, files: list[str]) -> None:
             super().make_release_tree(base_dir, files)
@@ -205,20 +208,20 @@ def commands(package: str) -> dict[str, Any]:
                     copy.unlink(missing_ok=True)  # It may be a hard link to the original.
                     shutil.copy(file, copy)
 
-    class OnAllCores(build_ext):
-        """Compiles the files of one library in parallel, which setuptools leaves to one core."""
+    class ParallelBuildExt(build_ext):
+        """A build_ext command that compiles the files of one library in parallel."""
 
         def build_extensions(self) -> None:
-            compile_in_turn = self.compiler.compile
+            compile_serially = self.compiler.compile
             with ThreadPoolExecutor(os.cpu_count()) as pool:
 
-                def compile_at_once(sources: list[str], **options: Any) -> list[str]:
-                    return list(pool.map(lambda source: compile_in_turn([source], **options)[0], sources))
+                def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
+                    return list(pool.map(lambda source: compile_serially([source], **options)[0], sources))
 
-                self.compiler.compile = compile_at_once
+                self.compiler.compile = compile_in_parallel
                 super().build_extensions()
 
-    return {"build_ext": OnAllCores, "sdist": WithBuildInputs}
+    return {"build_ext": ParallelBuildExt, "sdist": SdistWithBuildInputs}
 
 
 def can_compile() -> bool:
@@ -238,25 +241,25 @@ def can_compile() -> bool:
 
 
 def clean() -> None:
-    """Remove what was compiled in place: the sources count again."""
+    """Remove the modules that were compiled in place, so that Python imports the sources again."""
     for package in PACKAGES:
         shutil.rmtree(ROOT / package / BUILD, ignore_errors=True)
-        for place in ROOT.joinpath(package).glob("kv*"):
-            for made in place.rglob("*.so"):
-                made.unlink()
+        for directory in ROOT.joinpath(package).glob("kv*"):
+            for library in directory.rglob("*.so"):
+                library.unlink()
 
 
 def main() -> int:
-    """Compile in place, or (`--clean`) take that back."""
+    """Compile both packages in place. With `--clean`, only remove the compiled modules."""
     clean()
     if sys.argv[1:] == ["--clean"]:
         return 0
     for package in PACKAGES:
-        places = [f"--build-temp={BUILD}/temp", f"--build-lib={BUILD}/lib"]
-        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace", *places]
-        done = subprocess.run(command, cwd=ROOT / package)
-        if done.returncode:
-            return done.returncode
+        directories = [f"--build-temp={BUILD}/temp", f"--build-lib={BUILD}/lib"]
+        command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace", *directories]
+        result = subprocess.run(command, cwd=ROOT / package)
+        if result.returncode:
+            return result.returncode
     return 0
 
 

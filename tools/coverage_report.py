@@ -1,4 +1,4 @@
-"""Combines the measurements of `make coverage`, writes the HTML report, and prints the coverage of each package."""
+"""Combines the data of `make coverage`, writes an HTML report, and prints the coverage per package."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ DIRECTORY = Path("build/coverage")
 
 
 def package_of(file: str) -> str:
-    """Return the package that a source file counts for: a folder of the server, or a top-level package of the client."""
+    """Return the file's package: a subpackage of the server, or a top-level package of the client."""
     parts = Path(file).parent.parts
     return parts[1] if parts[0] == "client" else ".".join(parts[:2])
 

@@ -1,16 +1,17 @@
-"""Installs kvnode on this machine, or below DESTDIR; takes it away again. `make install` and `make uninstall` call it.
+"""Installs and uninstalls kvnode on this machine or below DESTDIR, for `make install` and `make uninstall`.
 
     python3 tools/install.py install --destdir stage
     python3 tools/install.py uninstall --destdir stage
 
-Owns the layout. Each installation is a virtual environment of its own, `/opt/kvnode-VERSION-TIME`, and `/opt/kvnode` is a link
-to it that is turned over in one step when the environment is complete. Programs name the environment itself, not the link, in
-their first lines: a node that runs keeps what it was started from, also for what it imports later, and gets the new one when it
-is restarted. An environment that nothing runs from any more goes with the next installation.
+Each installation is a separate virtual environment, `/opt/kvnode-VERSION-TIME`. When it is complete, the
+symlink `/opt/kvnode` is switched to it atomically. The programs' shebang lines name the environment itself
+and not the symlink. A running node therefore keeps its version, even for modules that it imports later, until
+it is restarted. The next installation deletes the environments that no process uses.
 
-`installed-files` in the environment lists all that was put outside of it; that, and nothing else, is what `uninstall` removes.
-Never touches configuration or data, never starts or stops anything. The interpreter that runs this file is the one that nodes
-will run with. Needs the network for pip, and Debian's python3-venv.
+The file `installed-files` in the environment lists everything that was installed outside it, and `uninstall`
+removes no other files. This script never touches configuration or data, and never starts or stops a service.
+Nodes run with the interpreter that runs this script. It needs access to a package index and, on Debian,
+python3-venv.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from tools import wheels
 
 ROOT = Path(__file__).resolve().parent.parent
 APPDIR = "/opt/kvnode"
-"""Where the files in systemd/ expect the programs; another place is written into them when they are installed."""
+"""The installation path used in systemd/. The installer replaces it if `appdir` is different."""
 UNITS_PYTHON = "/usr/bin/python3"
 MANIFEST = "installed-files"
 PROGRAMS = ("kvnode", "kvctl")
@@ -44,13 +45,13 @@ UNIT_FILES = {
     "*.tmpfiles": "tmpfilesdir",
     "examples/*": "examplesdir",
 }
-"""Which files of systemd/ go where."""
+"""The `Layout` directory for each file pattern in systemd/."""
 PYTHON_MIN = (3, 11)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Where things belong on the machine that runs nodes; on this one, `destdir` stands before each path."""
+    """The installation paths on the target machine. `destdir` is prepended to them during installation."""
 
     appdir: str = APPDIR
     bindir: str = "/usr/local/bin"
@@ -60,32 +61,32 @@ class Layout:
     examplesdir: str = "/usr/share/kvnode/examples"
     destdir: str = ""
 
-    def here(self, path: str) -> Path:
-        """Where that path lies while this runs."""
+    def staged(self, path: str) -> Path:
+        """Return `path` with `destdir` prepended."""
         return Path(self.destdir + path)
 
     @property
     def link(self) -> Path:
-        """What becomes the current environment."""
-        return self.here(self.appdir)
+        """The symlink to the current environment."""
+        return self.staged(self.appdir)
 
     def environments(self) -> list[Path]:
-        """All that were installed here and still lie here."""
+        """Return all installed environments, including old ones that have not been deleted yet."""
         return sorted(found.parent for found in self.link.parent.glob(f"{self.link.name}-*/{MANIFEST}"))
 
     def manifest(self) -> list[str]:
-        """What the current installation put outside of its environment; nothing if there is no installation."""
+        """Return the paths that the current installation created outside its environment, if any."""
         file = self.link / MANIFEST
         return file.read_text().splitlines() if file.exists() else []
 
 
 def main(arguments: list[str]) -> int:
-    """Do it; 0 when it is done."""
+    """Run the requested action and return the exit code."""
     if sys.version_info < PYTHON_MIN:
         found, needed = (".".join(map(str, version[:2])) for version in (sys.version_info, PYTHON_MIN))
         sys.exit(
-            f"install: kvnode needs Python {needed} or newer, and {sys.executable} is {found}."
-            " Say SYSTEM_PYTHON=/path/to/python3."
+            f"install: kvnode needs Python {needed} or newer, but {sys.executable} is {found}."
+            " Set SYSTEM_PYTHON=/path/to/python3."
         )
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("action", choices=["install", "uninstall"])
@@ -94,18 +95,19 @@ def main(arguments: list[str]) -> int:
     )
     for option in fields(Layout):
         parser.add_argument(f"--{option.name}", default=option.default)
-    given = vars(parser.parse_args(arguments))
-    action = given.pop("action")
-    prebuilt = given.pop("wheels")
-    if given["destdir"]:
-        given["destdir"] = os.path.abspath(given["destdir"]).rstrip("/")
-    layout = Layout(**given)
-    os.umask(0o022)  # all may read, and only the owner may write
+    options = vars(parser.parse_args(arguments))
+    action = options.pop("action")
+    prebuilt = options.pop("wheels")
+    if options["destdir"]:
+        options["destdir"] = os.path.abspath(options["destdir"]).rstrip("/")
+    layout = Layout(**options)
+    os.umask(0o022)  # Installed files are readable by everyone and writable only by their owner.
     try:
         install(layout, Path(prebuilt) if prebuilt else None) if action == "install" else uninstall(layout)
     except PermissionError as error:
         sys.exit(
-            f"{action}: {error.filename}: permission denied. Run it as root, or below a directory of yours: DESTDIR=stage."
+            f"{action}: {error.filename}: permission denied."
+            " Run as root, or use a directory that you own: DESTDIR=stage."
         )
     except OSError as error:
         sys.exit(f"{action}: {error}")
@@ -115,49 +117,48 @@ def main(arguments: list[str]) -> int:
 
 
 def install(layout: Layout, prebuilt: Path | None = None) -> None:
-    """Put everything in its place. Whatever fails before the link is turned over leaves the present installation as it is."""
-    _check(layout)
+    """Install kvnode. A failure before the symlink is switched leaves the current installation intact."""
+    _check_prerequisites(layout)
     before = layout.manifest()
     files = _unit_files(layout)
-    placed = [*(f"{layout.bindir}/{program}" for program in PROGRAMS), *files]
+    installed = [*(f"{layout.bindir}/{program}" for program in PROGRAMS), *files]
     environment = f"{layout.appdir}-{wheels.version()}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
-    tree = layout.here(environment)
-    tree.mkdir(parents=True)  # never over another one, which may be in use
+    tree = layout.staged(environment)
+    tree.mkdir(parents=True)  # This fails if the environment exists, because a node may be running from it.
     try:
         _make_environment(tree, environment, prebuilt)
-        (tree / MANIFEST).write_text("".join(f"{path}\n" for path in placed))
+        (tree / MANIFEST).write_text("".join(f"{path}\n" for path in installed))
     except BaseException:
         shutil.rmtree(tree, ignore_errors=True)
         raise
-    _turn(layout.link, tree.name)
+    _replace_symlink(layout.link, tree.name)
     for program in PROGRAMS:
-        _turn(layout.here(f"{layout.bindir}/{program}"), f"{layout.appdir}/bin/{program}")
+        _replace_symlink(layout.staged(f"{layout.bindir}/{program}"), f"{layout.appdir}/bin/{program}")
     for path, text in files.items():
-        _write(layout.here(path), text)
-    for path in set(before).difference(placed):
+        _write(layout.staged(path), text)
+    for path in set(before).difference(installed):
         _remove_file(layout, path)
-    kept = [old for old in layout.environments() if old != tree and not _clear(old)]
+    kept = [old for old in layout.environments() if old != tree and not _remove_if_unused(old)]
     print(f"install: kvnode {wheels.version()} is in {layout.link}")
     if os.path.realpath(sys.executable) != os.path.realpath(UNITS_PYTHON):
         print(
-            f"Beware: kvnode@.service lets services run no Python but {UNITS_PYTHON}. A drop-in must name this one and its"
-        )
-        print(
-            f"libraries in ExecPaths=: {os.path.realpath(sys.executable)}. What is in a home directory they cannot see at all."
+            f"warning: kvnode@.service may only execute {UNITS_PYTHON}. Add a drop-in that lists this"
+            f" interpreter and its libraries in ExecPaths=: {os.path.realpath(sys.executable)}."
+            " The service cannot access home directories."
         )
     if not layout.destdir:
-        _say_what_comes_next(layout, upgrade=bool(before), kept=kept)
+        _print_next_steps(layout, upgrade=bool(before), kept=kept)
 
 
 def uninstall(layout: Layout) -> None:
-    """Remove what `install` put there."""
+    """Remove the installed files and environments. Exit with an error if a process still uses them."""
     files = layout.manifest()
     if not files:
-        sys.exit(f"uninstall: nothing of kvnode is installed in {layout.link}")
+        sys.exit(f"uninstall: kvnode is not installed in {layout.link}")
     running = sorted(pid for tree in [layout.link, *layout.environments()] for pid in _processes(tree))
     if running:
         sys.exit(
-            f"uninstall: process {', '.join(map(str, running))} still runs from {layout.link}."
+            f"uninstall: processes are still running from {layout.link} (PID {', '.join(map(str, running))})."
             " Stop the nodes first: systemctl stop kvnode.target"
         )
     for path in files:
@@ -166,25 +167,27 @@ def uninstall(layout: Layout) -> None:
     for tree in layout.environments():
         shutil.rmtree(tree)
     _prune(layout, layout.link.parent)
-    print(f"uninstall: kvnode is gone from {layout.link}")
+    print(f"uninstall: kvnode was removed from {layout.link}")
     if not layout.destdir:
-        print("Configuration (/etc/kvnode), data (/var/lib/kvnode) and the user kvnode are as they were.")
+        print("The configuration (/etc/kvnode), the data (/var/lib/kvnode) and the user kvnode were kept.")
         print("Next: systemctl daemon-reload")
 
 
-def _check(layout: Layout) -> None:
-    """Find out what would fail before minutes of work."""
+def _check_prerequisites(layout: Layout) -> None:
+    """Check the prerequisites, so that the installation does not fail after minutes of building."""
     if importlib.util.find_spec("ensurepip") is None or importlib.util.find_spec("venv") is None:
         sys.exit(f"install: {sys.executable} has no venv module. On Debian: apt-get install python3-venv")
     if layout.link.exists() and not layout.link.is_symlink():
         sys.exit(
-            f"install: {layout.link} is there and was not put there by this: move it away, or say appdir=/another/path"
+            f"install: {layout.link} exists and was not created by this installer:"
+            " move it away, or set appdir=/another/path"
         )
     for program in PROGRAMS:
-        place = layout.here(f"{layout.bindir}/{program}")
-        if os.path.lexists(place) and not _is_ours(layout, place):
+        target = layout.staged(f"{layout.bindir}/{program}")
+        if os.path.lexists(target) and not _is_ours(layout, target):
             sys.exit(
-                f"install: {place} is there and was not put there by this: move it away, or say bindir=/another/path"
+                f"install: {target} exists and was not created by this installer:"
+                " move it away, or set bindir=/another/path"
             )
     layout.link.parent.mkdir(parents=True, exist_ok=True)
     if not os.access(layout.link.parent, os.W_OK):
@@ -192,13 +195,15 @@ def _check(layout: Layout) -> None:
 
 
 def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
-    """A virtual environment in `tree` that believes to be in `environment`: both wheels, what they need, and no pip."""
+    """Create a virtual environment in `tree` that will run from the path `environment`.
+
+    It contains both wheels and their dependencies, but no pip.
+    """
     with tempfile.TemporaryDirectory(prefix="kvnode-install-") as scratch:
-        interpreter = os.path.realpath(
-            sys.executable
-        )  # python3.11: with another one the environment is of no use
+        # Resolve symlinks such as python3, because the environment works with only one minor version.
+        interpreter = os.path.realpath(sys.executable)
         builder = Path(scratch, "builder", "bin", "python")
-        _say("preparing pip")
+        _log("preparing pip")
         _run(interpreter, "-m", "venv", builder.parent.parent)
         _run(interpreter, "-m", "venv", "--without-pip", tree)
         pip = [
@@ -212,19 +217,19 @@ def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> No
         ]
         built = prebuilt or Path(scratch, "wheels")
         if prebuilt is None:
-            _say("building the wheels")
+            _log("building the wheels")
             wheels.build(builder, built)
         if any(built.glob("kvnode*-any.whl")):
-            _say("there is no C compiler, or no Python.h: nodes will run at about two thirds of the speed")
-            _say("on Debian: apt-get install gcc python3-dev, then install again")
-        _say("installing what kvnode needs; this may take a minute")
+            _log("no C compiler or Python.h was found, so nodes will run interpreted, which is slower")
+            _log("to compile on Debian, run `apt-get install gcc python3-dev` and install again")
+        _log("installing dependencies; this may take a minute")
         needed = wheels.requirements("kvnode", "kvnode-client[cli]")
         _run(*pip, "install", "--no-compile", "--constraint", wheels.CONSTRAINTS, *needed)
-        _say("installing kvnode")
+        _log("installing kvnode")
         only_ours = ["--no-index", "--no-deps", "--find-links", built]
         _run(*pip, "install", "--no-compile", *only_ours, "kvnode", "kvnode-client")
         _run(*pip, "check")
-        _say("compiling")
+        _log("compiling bytecode")
         _relocate(tree, environment)
         _run(
             interpreter,
@@ -243,19 +248,19 @@ def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> No
 
 
 def _relocate(tree: Path, environment: str) -> None:
-    """Write the environment's future path where venv and pip wrote its present one: first lines of programs, pyvenv.cfg."""
+    """Replace the staging path with the final path in the shebang lines and in pyvenv.cfg."""
     for file in [tree / "pyvenv.cfg", *(tree / "bin").iterdir()]:
         if not file.is_symlink():
             file.write_bytes(file.read_bytes().replace(os.fsencode(tree), os.fsencode(environment)))
 
 
 def _unit_files(layout: Layout) -> dict[str, str]:
-    """What systemd reads, and the examples: each path and what will be in it."""
+    """Return the contents of the systemd files and example configurations, by installation path."""
     found = {}
-    for pattern, place in UNIT_FILES.items():
+    for pattern, target in UNIT_FILES.items():
         for source in sorted((ROOT / "systemd").glob(pattern)):
-            name = "kvnode.conf" if place in ("sysusersdir", "tmpfilesdir") else source.name
-            found[f"{getattr(layout, place)}/{name}"] = source.read_text().replace(APPDIR, layout.appdir)
+            name = "kvnode.conf" if target in ("sysusersdir", "tmpfilesdir") else source.name
+            found[f"{getattr(layout, target)}/{name}"] = source.read_text().replace(APPDIR, layout.appdir)
     return found
 
 
@@ -264,29 +269,29 @@ def _write(file: Path, text: str) -> None:
     file.write_text(text)
 
 
-def _turn(link: Path, target: str) -> None:
-    """Make or change a symbolic link in one step."""
+def _replace_symlink(link: Path, target: str) -> None:
+    """Create or replace a symlink atomically."""
     link.parent.mkdir(parents=True, exist_ok=True)
-    fresh = link.with_name(f".{link.name}.new")
-    fresh.unlink(missing_ok=True)
-    fresh.symlink_to(target)
-    fresh.replace(link)
+    temporary = link.with_name(f".{link.name}.new")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    temporary.replace(link)
 
 
-def _is_ours(layout: Layout, place: Path) -> bool:
-    return place.is_symlink() and os.readlink(place).startswith(f"{layout.appdir}/")
+def _is_ours(layout: Layout, target: Path) -> bool:
+    return target.is_symlink() and os.readlink(target).startswith(f"{layout.appdir}/")
 
 
 def _remove_file(layout: Layout, path: str) -> None:
-    """Remove a file that `install` made, unless another program has been put in its place."""
-    place = layout.here(path)
-    if Path(path).name not in PROGRAMS or _is_ours(layout, place):
-        place.unlink(missing_ok=True)
-        _prune(layout, place.parent)
+    """Remove an installed file, unless it is a program that something else has replaced since."""
+    target = layout.staged(path)
+    if Path(path).name not in PROGRAMS or _is_ours(layout, target):
+        target.unlink(missing_ok=True)
+        _prune(layout, target.parent)
 
 
 def _prune(layout: Layout, directory: Path) -> None:
-    """Remove directories that have become empty: those of kvnode's own, and below DESTDIR all."""
+    """Remove `directory` and its parents while they are empty and belong to kvnode or are below DESTDIR."""
     while directory.is_dir() and not any(directory.iterdir()):
         if (
             not (layout.destdir and directory.is_relative_to(layout.destdir))
@@ -297,8 +302,8 @@ def _prune(layout: Layout, directory: Path) -> None:
         directory = directory.parent
 
 
-def _clear(tree: Path) -> bool:
-    """Remove an environment unless something runs from it; whether it is gone."""
+def _remove_if_unused(tree: Path) -> bool:
+    """Remove an environment unless a process runs from it. Return True if it was removed."""
     if _processes(tree):
         return False
     shutil.rmtree(tree)
@@ -306,42 +311,42 @@ def _clear(tree: Path) -> bool:
 
 
 def _processes(tree: Path) -> list[int]:
-    """The processes whose interpreter is that environment's."""
+    """Return the IDs of the processes that run the environment's interpreter."""
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             program = file.read_bytes().split(b"\0")[0]
-        except OSError:  # it has ended meanwhile
+        except OSError:  # The process has exited.
             continue
         if program.startswith(os.fsencode(f"{tree}/")):
             found.append(int(file.parent.name))
     return found
 
 
-def _say_what_comes_next(layout: Layout, upgrade: bool, kept: list[Path]) -> None:
+def _print_next_steps(layout: Layout, upgrade: bool, kept: list[Path]) -> None:
     print("Next:")
-    print("  systemd-sysusers                       # makes the user kvnode")
-    print("  systemd-tmpfiles --create kvnode.conf  # makes /etc/kvnode")
+    print("  systemd-sysusers                       # creates the user kvnode")
+    print("  systemd-tmpfiles --create kvnode.conf  # creates /etc/kvnode")
     print("  systemctl daemon-reload")
     if upgrade:
-        print("  systemctl restart kvnode@NAME          # one node after the other")
-        print("  kvctl health --wait 60                 # after each")
+        print("  systemctl restart kvnode@NAME          # one node at a time")
+        print("  kvctl health --wait 60                 # after each restart")
     else:
         print(f"  write /etc/kvnode/NAME.toml; there are examples in {layout.examplesdir}")
         print("  kvnode doctor --config /etc/kvnode/NAME.toml")
         print("  systemctl enable --now kvnode@NAME")
     for tree in kept:
-        print(f"Nodes still run from {tree}; the next installation removes it when they do not.")
+        print(f"Nodes still run from {tree}. A later installation removes it once it is unused.")
 
 
-def _say(step: str) -> None:
+def _log(step: str) -> None:
     print(f"install: {step}", flush=True)
 
 
 def _run(*command: str | Path) -> None:
-    """Run a step; when it fails, its own words say why."""
+    """Run a command with its output visible, and exit if it fails."""
     if subprocess.run(command, env=wheels.ENVIRONMENT).returncode:
-        sys.exit(f"install: this failed: {' '.join(map(str, command))}")
+        sys.exit(f"install: command failed: {' '.join(map(str, command))}")
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
-"""Generates client/kvapi from protos/, and checks that it is up to date, well styled and compatible.
+"""Generates client/kvapi from protos/, and checks the protos for lint errors and breaking changes.
 
     python tools/proto.py generate
     python tools/proto.py check
 
-Owns the versions of the generators. They live in an environment of their own, `.venv-proto`, because the compiler of
-grpcio-tools 1.76 needs protobuf 6, while kvnode runs with protobuf 7 too: code from an older compiler runs with newer
-libraries, not the other way round. Needs nothing but pip; `buf` (lint, breaking changes) comes from npm, and
-where it is not to be had those two checks are skipped with a message. If NO_SKIPS is set, a missing tool is an error.
+The generators have their own environment, `.venv-proto`, because grpcio-tools 1.76 needs protobuf 6 while
+kvnode also runs with protobuf 7. Code from an older compiler works with newer libraries, but not the reverse.
+
+The lint and compatibility checks use `buf`, which is installed with npm. If a tool is unavailable, its checks
+are skipped with a message, or fail if NO_SKIPS is set.
 """
 
 from __future__ import annotations
@@ -23,18 +24,27 @@ PROTOS = ROOT / "protos"
 GENERATED = ROOT / "client"
 ENVIRONMENT = ROOT / ".venv-proto"
 GENERATORS = (
-    *("grpcio-tools==1.76.0", "protobuf==6.33.6", "mypy-protobuf==5.1.0", "setuptools==80.9.0"),
-    *("grpcio==1.86.1", "types-protobuf==7.35.1.20261215", "typing-extensions==4.16.0"),  # which come along
+    "grpcio-tools==1.76.0",
+    "mypy-protobuf==5.1.0",
+    "protobuf==6.33.6",
+    "setuptools==80.9.0",
+    # These are indirect dependencies.
+    "grpcio==1.86.1",
+    "types-protobuf==7.35.1.20261215",
+    "typing-extensions==4.16.0",
 )
 GENERATOR_PYTHONS = ("3.11", "3.12", "3.13", "3.14")
-"""The versions for which that grpcio-tools has wheels. For any other version pip would compile protoc from its C++ sources."""
-NO_PYTHON = f"the generators need Python {GENERATOR_PYTHONS[0]} to {GENERATOR_PYTHONS[-1]}; put one on PATH, as python3.N"
+"""The Python versions for which grpcio-tools has wheels. On others, pip would compile protoc."""
+NO_PYTHON = (
+    f"the generators need Python {GENERATOR_PYTHONS[0]} to {GENERATOR_PYTHONS[-1]};"
+    " put one on PATH as python3.N"
+)
 BUF = "@bufbuild/buf@1.74.0"
 OUTPUTS = ("python_out", "pyi_out", "grpc_python_out", "mypy_grpc_out")
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command; 0 when all is well."""
+    """Run the command and return the exit code."""
     if arguments == ["generate"]:
         generate(GENERATED)
         return 0
@@ -45,11 +55,10 @@ def main(arguments: list[str]) -> int:
 
 
 def generate(target: Path) -> None:
-    """Write the generated modules and their type stubs below `target`, and remove those that no proto makes any more."""
+    """Generate the modules and type stubs below `target`, and delete those of removed protos."""
     python = _environment()
-    path = os.pathsep.join(
-        [str(python.parent), os.environ.get("PATH", "")]
-    )  # protoc finds its plugin for stubs there
+    # protoc looks for the mypy-protobuf plugin on PATH.
+    path = os.pathsep.join([str(python.parent), os.environ.get("PATH", "")])
     protos = sorted(str(proto.relative_to(PROTOS)) for proto in PROTOS.rglob("*.proto"))
     before = _generated(target)
     command = [
@@ -59,11 +68,11 @@ def generate(target: Path) -> None:
         f"--proto_path={PROTOS}",
         *(f"--{name}={target}" for name in OUTPUTS),
     ]
-    made = subprocess.run(
+    result = subprocess.run(
         [*command, *protos], cwd=PROTOS, env=os.environ | {"PATH": path}, stderr=subprocess.PIPE, text=True
     )
-    if made.returncode:
-        sys.exit(made.stderr)
+    if result.returncode:
+        sys.exit(result.stderr)
     stems = {proto.removesuffix(".proto") for proto in protos}
     for name in before:
         if name.rpartition("_pb2")[0] not in stems:
@@ -71,32 +80,34 @@ def generate(target: Path) -> None:
 
 
 def check_generated() -> int:
-    """Compare client/kvapi with what the protos generate."""
+    """Check that client/kvapi matches the protos, and return the exit code."""
     if _base_python() is None:
         return _skip("the comparison of client/kvapi with protos/", NO_PYTHON)
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
-        ours = _generated(GENERATED)
+        committed = _generated(GENERATED)
         fresh = _generated(Path(scratch))
-    different = sorted(name for name in ours.keys() | fresh.keys() if ours.get(name) != fresh.get(name))
+    different = sorted(
+        name for name in committed.keys() | fresh.keys() if committed.get(name) != fresh.get(name)
+    )
     for name in different:
-        print(f"proto: client/{name} is not what protos/ generates; run `make proto`", file=sys.stderr)
+        print(f"proto: client/{name} is out of date; run `make proto`", file=sys.stderr)
     if not different:
-        print(f"proto: {len(ours)} generated files are up to date")
+        print(f"proto: {len(committed)} generated files are up to date")
     return 1 if different else 0
 
 
 def check_style() -> int:
-    """Lint the protos, and compare them with their last version in git."""
-    buf, why_not = _buf()
-    if why_not:
-        return _skip("lint and breaking changes", why_not)
+    """Lint the protos, compare them with their previous version in git, and return the exit code."""
+    buf, error = _buf()
+    if error:
+        return _skip("lint and breaking changes", error)
     failed = subprocess.run([buf, "lint", "protos"], cwd=ROOT).returncode
     if not failed:
-        print("proto: no lint")
+        print("proto: no lint errors")
     against = _last_version()
     if against is None:
-        print("proto: skipped breaking changes: git knows no earlier version")
+        print("proto: skipped the check for breaking changes: git has no earlier version of the protos")
         return 1 if failed else 0
     broken = subprocess.run(
         [buf, "breaking", "protos", "--against", f".git#ref={against},subdir=protos"], cwd=ROOT
@@ -107,7 +118,7 @@ def check_style() -> int:
 
 
 def _skip(check: str, reason: str) -> int:
-    """Report that a check lacks its tool, and return the exit code."""
+    """Report that a check cannot run because its tool is missing, and return the exit code."""
     if os.environ.get("NO_SKIPS"):
         print(f"proto: NO_SKIPS is set, and {check} cannot run: {reason}", file=sys.stderr)
         return 1
@@ -116,7 +127,11 @@ def _skip(check: str, reason: str) -> int:
 
 
 def _last_version() -> str | None:
-    """The commit to compare with: PROTO_BASE, else HEAD if the protos differ from it, else the version before HEAD's."""
+    """Return the commit to check compatibility against, or None if there is none.
+
+    PROTO_BASE overrides the choice. Otherwise uncommitted protos are compared with their last committed
+    version, and committed protos with the version before.
+    """
     base = os.environ.get("PROTO_BASE")
     if base:
         return base
@@ -130,23 +145,23 @@ def _last_version() -> str | None:
     return next(iter(commits if changed.returncode else commits[1:]), None)
 
 
-def _generated(below: Path) -> dict[str, bytes]:
+def _generated(root: Path) -> dict[str, bytes]:
     return {
-        str(file.relative_to(below)): file.read_bytes()
-        for file in sorted((below / "kvapi").rglob("*_pb2*.py*"))
+        str(file.relative_to(root)): file.read_bytes()
+        for file in sorted((root / "kvapi").rglob("*_pb2*.py*"))
         if file.suffix in (".py", ".pyi")
     }
 
 
 def _buf() -> tuple[Path, str]:
-    """Where buf is, and why it cannot be used if so."""
+    """Install buf if necessary. Return its path and an error message, which is empty if buf is usable."""
     home = ENVIRONMENT / BUF.replace("/", "-")
     buf = home / "node_modules" / ".bin" / "buf"
     if buf.exists():
         return buf, ""
     npm = shutil.which("npm")
     if npm is None:
-        return buf, "they need buf, which needs npm (on Debian: apt-get install npm)"
+        return buf, "installing buf needs npm (on Debian: apt-get install npm)"
     install: list[str | Path] = [
         npm,
         "install",
@@ -168,7 +183,7 @@ def _buf() -> tuple[Path, str]:
 
 
 def _base_python() -> str | None:
-    """Return an interpreter that the generators have wheels for: this one, one on PATH, or None."""
+    """Return a Python that the generators have wheels for, or None. Prefer the running one."""
     if f"{sys.version_info.major}.{sys.version_info.minor}" in GENERATOR_PYTHONS:
         return sys.executable
     for version in GENERATOR_PYTHONS:
@@ -179,7 +194,7 @@ def _base_python() -> str | None:
 
 
 def _environment() -> Path:
-    """The interpreter of `.venv-proto`, made anew when the generators' versions changed."""
+    """Return the interpreter of `.venv-proto`. Recreate the environment if `GENERATORS` has changed."""
     python = ENVIRONMENT / "bin" / "python"
     stamp = ENVIRONMENT / ".generators"
     wanted = "\n".join(GENERATORS)

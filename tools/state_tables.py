@@ -1,8 +1,9 @@
-"""Draws the state diagrams of `docs/protocols/two_phase_commit.md` from the tables in the code.
+"""Generates the state diagrams in `docs/protocols/two_phase_commit.md` from the transition tables.
 
     python tools/state_tables.py [--check]
 
-Each diagram stands between `<!-- states: NAME -->` and `<!-- end -->`. `--check` writes nothing and fails if one is old.
+Each diagram goes between `<!-- states: NAME -->` and `<!-- end -->`. With `--check`, the script fails if one
+is out of date.
 """
 
 from __future__ import annotations
@@ -22,42 +23,39 @@ TABLES: Mapping[str, Mapping[tuple[State, StrEnum], State]] = {
     "anchor": participant.ANCHOR,
     "coordinator": coordinator.TRANSITIONS,
 }
-PLACE = re.compile(r"(<!-- states: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+BLOCK = re.compile(r"(<!-- states: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 def diagram(table: Mapping[tuple[State, StrEnum], State]) -> str:
-    """A table as a Mermaid state diagram; events that lead from one state to the same next one share an arrow."""
+    """Return a Mermaid state diagram. Events with the same source and target state share an arrow."""
     arrows: dict[tuple[State, State], list[str]] = {}
     for (before, event), after in table.items():
         arrows.setdefault((before, after), []).append(str(event))
     lines = ["```mermaid", "stateDiagram-v2", f"    [*] --> {State.INIT}"]
     lines += [f"    {before} --> {after}: {', '.join(events)}" for (before, after), events in arrows.items()]
-    last = [
+    final_states = [
         state
         for state in dict.fromkeys(table.values())
         if not any(b is state and a is not state for b, a in arrows)
     ]
-    lines += [f"    {state} --> [*]" for state in last]
+    lines += [f"    {state} --> [*]" for state in final_states]
     return "\n".join([*lines, "```", ""])
 
 
-def drawn(text: str) -> str:
-    """The page with its diagrams as the tables are now."""
-    return PLACE.sub(lambda found: found[1] + diagram(TABLES[found[2]]) + found[3], text)
+def update_page(text: str) -> str:
+    """Return the page's text with up-to-date diagrams."""
+    return BLOCK.sub(lambda match: match[1] + diagram(TABLES[match[2]]) + match[3], text)
 
 
 def main(arguments: list[str]) -> int:
-    """Write, or check; the exit status."""
+    """Update or check the page, and return the exit code."""
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
     before = PAGE.read_text(encoding="utf-8")
-    after = drawn(before)
+    after = update_page(before)
     if arguments and before != after:
-        print(
-            f"{PAGE.name}: its diagrams are not what the tables say; run python tools/state_tables.py",
-            file=sys.stderr,
-        )
+        print(f"{PAGE.name} is out of date; run python tools/state_tables.py", file=sys.stderr)
         return 1
     PAGE.write_text(after, encoding="utf-8")
     return 0

@@ -1,13 +1,12 @@
-"""Builds the two wheels, `kvnode` and `kvnode-client`.
+"""Builds the wheels of `kvnode` and `kvnode-client`.
 
     python tools/wheels.py dist
 
-Where there is a C compiler they hold compiled modules (`compiled.py`), for this Python and this kind of machine; else, or with
-KVNODE_COMPILED=0, they run anywhere, slower.
+With a C compiler, the wheels contain the compiled modules of `compiled.py` and fit only this Python version
+and platform. Without one, or with KVNODE_COMPILED=0, they are pure Python and slower.
 
-Owns nothing but a copy of the sources: setuptools leaves its working files beside what it builds, and takes files that are gone
-from the sources out of them into the next wheel, so wheels are built from a fresh copy. Needs pip, and the network for what
-builds them.
+The wheels are built from a fresh copy of the sources, because setuptools leaves working files behind and
+would package deleted modules from them. The build needs pip and access to a package index.
 """
 
 from __future__ import annotations
@@ -24,21 +23,27 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECTS = {"kvnode": ".", "kvnode-client": "client"}
-"""Each distribution, and where its pyproject.toml is."""
+"""The directory of each distribution's pyproject.toml."""
 COPIED = (
-    *("pyproject.toml", "setup.py", "README.md", "LICENSE", "kvnode", "client"),
-    *("tools/compiled.py", "tools/mypyc.ini"),
+    "pyproject.toml",
+    "setup.py",
+    "README.md",
+    "LICENSE",
+    "kvnode",
+    "client",
+    "tools/compiled.py",
+    "tools/mypyc.ini",
 )
-"""What of the checkout takes part in building them."""
+"""The files and directories that a build reads."""
 CONSTRAINTS = ROOT / "constraints.txt"
-"""The versions of all that kvnode needs, and is built with, that it was tested with."""
+"""The lock file, which pins all runtime, build and development dependencies."""
 
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-"""For pip: what PYTHONPATH shows would count as installed."""
+"""The environment for pip, which would treat the packages on PYTHONPATH as installed."""
 
 
 def main(arguments: list[str]) -> int:
-    """Build both wheels into the directory that is named, and say where they are."""
+    """Build both wheels into the given directory and print their paths."""
     if len(arguments) != 1:
         print(__doc__, file=sys.stderr)
         return 2
@@ -47,19 +52,24 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: bool = True) -> list[Path]:
-    """Build both wheels with that interpreter's pip, over older ones in `target`. Returns their paths; exits if it fails.
+def build(python: Path, target: Path, backend: Sequence[str] = (), compiled: bool = True) -> list[Path]:
+    """Build both wheels and return their paths. Exit if the build fails.
 
-    `backend_of`: what to build with, where it is not what kvnode was tested with.
+    Args:
+        python: The interpreter to build for. It must have pip.
+        target: The output directory. Older kvnode wheels in it are deleted.
+        backend: Build requirements to use instead of the pinned ones.
+        compiled: False builds pure Python wheels.
     """
-    wanted = backend_of or [*build_requirements(), f"--constraint={CONSTRAINTS}"]
+    wanted = backend or [*build_requirements(), f"--constraint={CONSTRAINTS}"]
     with tempfile.TemporaryDirectory(prefix="kvnode-wheels-") as scratch:
         sources = Path(scratch, "sources")
-        made = Path(scratch, "wheels")
+        output = Path(scratch, "wheels")
         builder = Path(scratch, "builder")
         copy_sources(sources)
-        copies = [sources / place for place in PROJECTS.values()]
-        # mypyc generates other code when it can see the types of installed packages, so the builder is a new environment.
+        copies = [sources / directory for directory in PROJECTS.values()]
+        # mypyc generates different code when it sees the types of installed packages, so build in an empty
+        # environment.
         pip: list[str | Path] = [
             python,
             "-m",
@@ -72,54 +82,57 @@ def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: 
         commands: tuple[list[str | Path], ...] = (
             [python, "-m", "venv", "--without-pip", builder],
             [*pip, "install", "--no-compile", *wanted],
-            [*pip, "wheel", "--no-build-isolation", "--no-deps", "--wheel-dir", made, *copies],
+            [*pip, "wheel", "--no-build-isolation", "--no-deps", "--wheel-dir", output, *copies],
         )
         environment = ENVIRONMENT | ({} if compiled else {"KVNODE_COMPILED": "0"})
-        for command in commands:  # once for both, where pip's own isolation would install setuptools for each
+        # Both wheels share one builder. pip's build isolation would install the build tools twice.
+        for command in commands:
             if subprocess.run(command, env=environment).returncode:
-                sys.exit("wheels: they could not be built; pip says why above")
+                sys.exit("wheels: the build failed; see pip's error above")
         target.mkdir(parents=True, exist_ok=True)
         for old in target.glob("kvnode*.whl"):
             old.unlink()
-        return [Path(shutil.copy(wheel, target)) for wheel in sorted(made.iterdir())]
+        return [Path(shutil.copy(wheel, target)) for wheel in sorted(output.iterdir())]
 
 
 def version() -> str:
-    """The version of both."""
-    return str(_file("kvnode-client")["project"]["version"])
+    """Return the version that both distributions share."""
+    return str(_pyproject("kvnode-client")["project"]["version"])
 
 
 def requirements(*wanted: str) -> list[str]:
-    """What the distributions "name" or "name[extra]" need, as their pyproject.toml have it, except each other."""
+    """Return the third-party requirements of distributions given as "name" or "name[extra,...]"."""
     found: set[str] = set()
-    for name, extra in (re.fullmatch(r"([\w-]+)(?:\[(\w+)])?", given).groups() for given in wanted):
-        project = _file(name)["project"]
-        found.update(project["dependencies"], project["optional-dependencies"][extra] if extra else ())
+    for distribution in wanted:
+        name, *extras = re.findall(r"[\w-]+", distribution)
+        project = _pyproject(name)["project"]
+        found.update(project["dependencies"], *(project["optional-dependencies"][extra] for extra in extras))
     return sorted(requirement for requirement in found if not requirement.startswith(tuple(PROJECTS)))
 
 
 def build_requirements() -> list[str]:
-    """What it takes to build both."""
+    """Return the build requirements of both distributions."""
     return sorted(
-        {requirement for name in PROJECTS for requirement in _file(name)["build-system"]["requires"]}
+        {requirement for name in PROJECTS for requirement in _pyproject(name)["build-system"]["requires"]}
     )
 
 
-def _file(name: str) -> dict[str, Any]:
-    import tomllib  # new in 3.11, and who has an older Python shall be told so by others
+def _pyproject(name: str) -> dict[str, Any]:
+    # Imported late, so that install.py can report a Python older than 3.11, which lacks tomllib.
+    import tomllib
 
     return tomllib.loads((ROOT / PROJECTS[name] / "pyproject.toml").read_text())
 
 
 def copy_sources(sources: Path) -> None:
-    """Copy the files that take part in a build into the directory `sources`."""
-    made = shutil.ignore_patterns("__pycache__", "build", "*.egg-info", "*.so")
+    """Copy the build's input files into the directory `sources`."""
+    ignored = shutil.ignore_patterns("__pycache__", "build", "*.egg-info", "*.so")
     for item in COPIED:
         source = ROOT / item
         copy = sources / item
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
-            shutil.copytree(source, copy, ignore=made)
+            shutil.copytree(source, copy, ignore=ignored)
         else:
             shutil.copy(source, copy)
 

@@ -1,4 +1,4 @@
-# Searches for new faults with random inputs. Every step is a make target, so it runs locally in the same way.
+# Searches for new bugs with random inputs. Every step is a make target, so it also runs locally.
 name: nightly
 
 on:

@@ -1,4 +1,4 @@
-# Runs for each commit. Every step is a make target, so it runs locally in the same way.
+# Tests every commit. Every step is a make target, so it also runs locally.
 name: test
 
 on:

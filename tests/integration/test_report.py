@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 from opentelemetry.sdk.resources import Resource
@@ -26,13 +28,16 @@ from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.traces.format import duration_words
 from kvctl.traces.latency import read_latency
-from tests.integration import browser
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.synthetic_traces import Scene, trace_id_of, write
 
+if TYPE_CHECKING:
+    from playwright.sync_api import Browser, Page
+
 pytestmark = pytest.mark.any_transport
 
+BROWSERS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
 PUTS = 60
 GETS = 40
@@ -53,17 +58,58 @@ class Made:
 
 
 @pytest.fixture(scope="module")
-def chromium() -> Iterator[browser.Browser]:
-    """One browser for all tests of this module; they are skipped where it is not installed."""
-    found = browser.program()
-    if found is None:
+def browser_path() -> str:
+    """Return the path of the system's Chromium. Skip the tests if it or Playwright is missing."""
+    pytest.importorskip("playwright", reason="Playwright is not installed: make setup-slow")
+    path = next(filter(None, map(shutil.which, BROWSERS)), None)
+    if path is None:
         pytest.skip("Chromium is not installed: apt-get install chromium")
-    with browser.browser(found) as running:
-        yield running
+    return path
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) -> Made:
+def chromium(browser_path: str, made: Made) -> Iterator[Browser]:
+    """Launch Chromium. `made` must come first, because Playwright occupies this thread's event loop."""
+    # `make test` collects this module without Playwright installed, so the import cannot be at the top.
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright, playwright.chromium.launch(executable_path=browser_path) as browser:
+        yield browser
+
+
+@pytest.fixture
+def page(chromium: Browser) -> Iterator[Page]:
+    """Open an empty page in a wide window, without network access."""
+    with chromium.new_context(offline=True, viewport={"width": 1280, "height": 900}) as context:
+        yield context.new_page()
+
+
+@pytest.fixture
+def loaded(page: Page, made: Made) -> None:
+    """Load the cluster's report into `page`."""
+    page.goto(made.path.as_uri())
+
+
+def errors_of(page: Page) -> list[object]:
+    """Return the page's uncaught exceptions and console messages, which include policy violations."""
+    return [*page.page_errors(), *page.console_messages()]
+
+
+def click(page: Page, selector: str) -> None:
+    """Click the center of the first matching element, after the page has handled the scroll to it."""
+    element = page.locator(selector).first
+    # The page hides its tooltip on scroll events, which arrive with the next frame.
+    element.evaluate(
+        """async element => {
+            element.scrollIntoView({block: "center"});
+            for (let i = 0; i < 2; i++) await new Promise(requestAnimationFrame);
+        }"""
+    )
+    element.click(force=True)
+
+
+@pytest.fixture(scope="module")
+def made(tmp_path_factory: pytest.TempPathFactory, browser_path: str) -> Made:
     """A page of a cluster that served some load, lost a node to a crash and got it back."""
     directory = tmp_path_factory.mktemp("report")
     clients = directory / "clients.jsonl"
@@ -147,21 +193,17 @@ def report(*arguments: str) -> None:
     )
 
 
-@pytest.fixture
-def page(chromium: browser.Browser, made: Made) -> browser.Page:
-    """The page, freshly opened in a wide window."""
-    return chromium.open(made.path)
-
-
-def test_page_offline_runs_and_asks_for_nothing(page: browser.Page, made: Made) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_page_offline_runs_and_asks_for_nothing(page: Page, made: Made) -> None:
     """Without a network it loads, its script has run, it says nothing on the console and asks for nothing but itself."""
-    assert page.run("document.documentElement.dataset.ready") == "1"
-    assert page.run("document.body.classList.contains('ready')") is True
-    assert page.requests == [made.path.as_uri()]
-    assert page.complaints == []
+    assert page.evaluate("document.documentElement.dataset.ready") == "1"
+    assert page.evaluate("document.body.classList.contains('ready')") is True
+    assert [request.url for request in page.requests()] == [made.path.as_uri()]
+    assert errors_of(page) == []
 
 
-def test_page_shows_what_the_cluster_counted(page: browser.Page, made: Made) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_page_shows_what_the_cluster_counted(page: Page, made: Made) -> None:
     """Latency of all puts, merged over nodes: count and percentiles; the client's view of them; stages with their shares."""
     rows = {tuple(cells[:2]): cells for cells in cells_of(page, "#latency table")}
     put = rows["put", "strong"]
@@ -171,20 +213,21 @@ def test_page_shows_what_the_cluster_counted(page: browser.Page, made: Made) -> 
     assert int(rows["put", "strong in the client"][2]) == PUTS + 1
     assert int(rows["get", "strong in the client"][2]) == GETS
     assert int(rows["txn", "strong in the client"][2]) == TXNS
-    assert page.run("document.querySelectorAll('#latency path.line').length") >= 6
+    assert page.evaluate("document.querySelectorAll('#latency path.line').length") >= 6
     tables = [f"[role=tabpanel]:not([hidden]) .scroll:nth-of-type({place}) table" for place in (1, 2)]
     for stages in [cells_of(page, table) for table in tables]:
         assert len(stages) > 1
         assert 80 < sum(float(cells[1].strip("<>% ")) for cells in stages) < 105
 
 
-def cells_of(page: browser.Page, selector: str) -> list[list[str]]:
+def cells_of(page: Page, selector: str) -> list[list[str]]:
     """The texts of a table's cells, row by row."""
     script = "[...document.querySelectorAll(%r)].map(r => [...r.cells].map(c => c.textContent))"
-    return page.run(script % f"{selector} tbody tr")  # type: ignore[no-any-return]
+    return page.evaluate(script % f"{selector} tbody tr")  # type: ignore[no-any-return]
 
 
-def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made: Made) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_page_shows_the_crash_as_the_nodes_recorded_it(page: Page, made: Made) -> None:
     """One failure of one node, as long as its record says, at its place in the line; elections are marked."""
     node = next(node for node in made.availability.nodes if node.name == made.killed)
     assert node.figures.failures == 1
@@ -196,7 +239,7 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
     assert {name for name in ("n1", "n2", "n3") if lines[name][2] == "100 %"} == {"n1", "n2", "n3"} - {
         made.killed
     }
-    box = page.run(
+    box = page.evaluate(
         f"""(() => {{ const rows = [...document.querySelectorAll("table.lines tr")];
         const row = rows.find(r => r.cells[0].textContent == "{made.killed}");
         const line = row.querySelector(".lane").getBoundingClientRect();
@@ -212,14 +255,18 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
         one for shard in made.availability.shards for one in shard.elections if one.cause == "NODE_FAILED"
     ]
     assert failed_over
-    assert page.run("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(failed_over)
-    assert f"{made.killed} failed at" in page.texts("header .findings li")[0]
+    assert page.evaluate("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(
+        failed_over
+    )
+    assert f"{made.killed} failed at" in page.locator("header .findings li").all_text_contents()[0]
     assert any(
-        "NODE_FAILED" in text or "had failed" in text for text in page.texts("#availability details td")
+        "NODE_FAILED" in text or "had failed" in text
+        for text in page.locator("#availability details td").all_text_contents()
     )
 
 
-def test_page_shows_how_requests_ended(page: browser.Page, made: Made) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_page_shows_how_requests_ended(page: Page, made: Made) -> None:
     """All that clients asked for was answered, in the end; what nodes refused meanwhile is told by its reason."""
     clients = [
         cells
@@ -235,81 +282,89 @@ def test_page_shows_how_requests_ended(page: browser.Page, made: Made) -> None:
     assert shown[4] == f"{nodes.unanswered:,}"
 
 
-def test_click_on_a_slow_request_opens_its_waterfall(page: browser.Page) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_click_on_a_slow_request_opens_its_waterfall(page: Page) -> None:
     """The explanation is there before; a click shows the bars, another one hides them; a key does the same."""
     script = "(() => { const c = document.querySelector('.slow'); return [c.open, c.querySelector('.waterfall').offsetHeight]; })()"
-    why = page.texts(".slow .why")
+    why = page.locator(".slow .why").all_text_contents()
     assert all(re.match(r"[A-Z]\w* (took|failed)", text) for text in why)
-    assert page.run(script)[0] is False
-    page.click(".slow summary")
-    opened, height = page.run(script)
+    assert page.evaluate(script)[0] is False
+    click(page, ".slow summary")
+    opened, height = page.evaluate(script)
     assert opened is True
     assert height > 60
-    assert page.run("document.querySelectorAll('.slow[open] .waterfall rect').length") >= 4
-    page.click(".slow summary")
-    assert page.run(script)[0] is False
-    page.run("document.querySelector('.slow summary').focus()")
-    page.press("Enter")
-    assert page.run(script)[0] is True
-    page.click(".expand")
-    assert page.run("[...document.querySelectorAll('.slow')].every(card => card.open)") is True
+    assert page.evaluate("document.querySelectorAll('.slow[open] .waterfall rect').length") >= 4
+    click(page, ".slow summary")
+    assert page.evaluate(script)[0] is False
+    page.evaluate("document.querySelector('.slow summary').focus()")
+    page.keyboard.press("Enter")
+    assert page.evaluate(script)[0] is True
+    click(page, ".expand")
+    assert page.evaluate("[...document.querySelectorAll('.slow')].every(card => card.open)") is True
 
 
-def test_tabs_show_one_kind_of_request_at_a_time(page: browser.Page) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_tabs_show_one_kind_of_request_at_a_time(page: Page) -> None:
     """By pointer and by arrow keys."""
     shown = "[...document.querySelectorAll('[role=tabpanel]')].filter(p => p.offsetHeight).map(p => p.id)"
-    assert page.run(shown) == ["panel-0"]
-    page.click("#tab-1")
-    assert page.run(shown) == ["panel-1"]
-    page.press("ArrowLeft")
-    assert page.run(shown) == ["panel-0"]
-    assert page.run("document.activeElement.id") == "tab-0"
+    assert page.evaluate(shown) == ["panel-0"]
+    click(page, "#tab-1")
+    assert page.evaluate(shown) == ["panel-1"]
+    page.keyboard.press("ArrowLeft")
+    assert page.evaluate(shown) == ["panel-0"]
+    assert page.evaluate("document.activeElement.id") == "tab-0"
 
 
-def test_hints_tell_what_is_at_the_pointer(page: browser.Page) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_hints_tell_what_is_at_the_pointer(page: Page) -> None:
     """A chart's figures at the pointer, and with arrow keys where it has the focus; elsewhere none."""
-    assert page.run("document.getElementById('tip').hidden") is True
-    page.click("#latency .hit:nth-of-type(2)")
-    assert page.run("document.getElementById('tip').hidden") is False
-    assert page.run("document.getElementById('tip').textContent").startswith("p")
-    page.click("h2")
-    assert page.run("document.getElementById('tip').hidden") is True
-    page.run("document.querySelector('#stages [role=tabpanel]:not([hidden]) .plot').focus()")
-    page.press("ArrowRight")
-    assert " · mean " in page.run("document.getElementById('tip').textContent")
-    page.press("Escape")
-    assert page.run("document.getElementById('tip').hidden") is True
+    assert page.evaluate("document.getElementById('tip').hidden") is True
+    click(page, "#latency .hit:nth-of-type(2)")
+    assert page.evaluate("document.getElementById('tip').hidden") is False
+    assert page.evaluate("document.getElementById('tip').textContent").startswith("p")
+    click(page, "h2")
+    assert page.evaluate("document.getElementById('tip').hidden") is True
+    page.evaluate("document.querySelector('#stages [role=tabpanel]:not([hidden]) .plot').focus()")
+    page.keyboard.press("ArrowRight")
+    assert " · mean " in page.evaluate("document.getElementById('tip').textContent")
+    page.keyboard.press("Escape")
+    assert page.evaluate("document.getElementById('tip').hidden") is True
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
-def test_narrow_window_holds_all_of_the_page(chromium: browser.Browser, made: Made, scheme: str) -> None:
+def test_narrow_window_holds_all_of_the_page(page: Page, made: Made, scheme: str) -> None:
     """At 400 pixels nothing is beyond the edge, expanded or not; wide tables scroll by themselves. Light and dark differ."""
-    page = chromium.open(made.path, width=400, scheme=scheme)
+    page.set_viewport_size({"width": 400, "height": 900})
+    page.emulate_media(color_scheme=scheme)
+    page.goto(made.path.as_uri())
     beyond = """[...document.querySelectorAll("main *, nav")].filter(e => e.getBoundingClientRect().right > 401
         && !e.closest(".scroll, .opened, nav, .unseen")).map(e => e.outerHTML.slice(0, 80))"""
-    assert page.run("document.documentElement.scrollWidth") == 400
-    assert page.run(beyond) == []
-    page.run("document.querySelectorAll('details').forEach(card => { card.open = true; })")
-    assert page.run("document.documentElement.scrollWidth") == 400
-    assert page.run(beyond) == []
+    assert page.evaluate("document.documentElement.scrollWidth") == 400
+    assert page.evaluate(beyond) == []
+    page.evaluate("document.querySelectorAll('details').forEach(card => { card.open = true; })")
+    assert page.evaluate("document.documentElement.scrollWidth") == 400
+    assert page.evaluate(beyond) == []
     ground = [
-        int(part) for part in re.findall(r"\d+", page.run("getComputedStyle(document.body).backgroundColor"))
+        int(part)
+        for part in re.findall(r"\d+", page.evaluate("getComputedStyle(document.body).backgroundColor"))
     ]
     assert (sum(ground) > 384) == (scheme == "light")
-    assert page.complaints == []
+    assert errors_of(page) == []
 
 
-def test_paper_shows_every_kind_and_is_light(page: browser.Page) -> None:
+@pytest.mark.usefixtures("loaded")
+def test_paper_shows_every_kind_and_is_light(page: Page) -> None:
     """Printed, nothing waits for a click: all panels are there, the navigation is not, the ground is white."""
-    page.prefer("dark", media="print")
+    page.emulate_media(color_scheme="dark", media="print")
     assert (
-        page.run("[...document.querySelectorAll('[role=tabpanel]')].every(p => p.offsetHeight > 0)") is True
+        page.evaluate("[...document.querySelectorAll('[role=tabpanel]')].every(p => p.offsetHeight > 0)")
+        is True
     )
-    assert page.run("document.querySelector('nav').offsetHeight") == 0
-    assert page.run("getComputedStyle(document.body).backgroundColor") == "rgb(255, 255, 255)"
+    assert page.evaluate("document.querySelector('nav').offsetHeight") == 0
+    assert page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(255, 255, 255)"
 
 
-def test_hostile_names_do_nothing_in_a_browser(chromium: browser.Browser, tmp_path: Path) -> None:
+def test_hostile_names_do_nothing_in_a_browser(page: Page, tmp_path: Path) -> None:
     """They are read as text, run nothing, load nothing, and are shown in a hint as they are."""
     scene = Scene(trace_id_of(1))
     root = scene.client(EVIL, 0, 100, error__type=EVIL, failed=True, kvnode__consistency=EVIL)
@@ -317,14 +372,14 @@ def test_hostile_names_do_nothing_in_a_browser(chromium: browser.Browser, tmp_pa
     scene.stages(server, EVIL, 2, {EVIL: 40, "wal_write": 48})
     target = tmp_path / "report.html"
     report(str(write(tmp_path / "traces.jsonl", scene.spans)), "-o", str(target))
-    page = chromium.open(target)
-    page.run("document.querySelectorAll('details').forEach(card => { card.open = true; })")
-    page.click(".composition rect:last-of-type")
-    assert EVIL in page.run("document.getElementById('tip').textContent") or "wal_write" in page.run(
+    page.goto(target.as_uri())
+    page.evaluate("document.querySelectorAll('details').forEach(card => { card.open = true; })")
+    click(page, ".composition rect:last-of-type")
+    assert EVIL in page.evaluate(
         "document.getElementById('tip').textContent"
-    )
-    assert page.run("document.title") == "kvnode report"
-    assert page.run("document.querySelectorAll('img, iframe, object, main script').length") == 0
-    assert EVIL in page.run("document.body.innerText")
-    assert page.requests == [target.as_uri()]
-    assert page.complaints == []
+    ) or "wal_write" in page.evaluate("document.getElementById('tip').textContent")
+    assert page.evaluate("document.title") == "kvnode report"
+    assert page.evaluate("document.querySelectorAll('img, iframe, object, main script').length") == 0
+    assert EVIL in page.evaluate("document.body.innerText")
+    assert [request.url for request in page.requests()] == [target.as_uri()]
+    assert errors_of(page) == []

@@ -24,7 +24,6 @@ from pathlib import Path
 
 from tools import wheels
 from tools.compiled import OFF, OPT_LEVEL, can_compile
-from tools.lowest import lowest
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
@@ -90,7 +89,7 @@ def built() -> dict[str, Path]:
     """Both wheels, as "kvnode" and "kvnode_client", as a machine without a compiler makes them, and with the lowest setuptools;
     `make install` takes a tested one, and compiles."""
     backend = [
-        lowest(requirement)
+        requirement.replace(">=", "==")
         for requirement in wheels.build_requirements()
         if not requirement.startswith("mypy")
     ]

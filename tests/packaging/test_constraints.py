@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import importlib.metadata
 import re
-from pathlib import Path
 
-import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from tools import lowest, wheels
-from tools.upgrade import versions
+from tools import wheels
 
 
 def _needed(*names: str) -> dict[str, str]:
@@ -37,16 +34,15 @@ def _needed(*names: str) -> dict[str, str]:
 
 def test_setup_installs_every_package_in_the_version_that_is_written_down() -> None:
     """Nothing that kvnode or its development needs, however indirectly, is free to be another one tomorrow."""
-    written = versions(wheels.CONSTRAINTS.read_text())
+    written = dict(re.findall(r"^([\w-]+)==(\S+)", wheels.CONSTRAINTS.read_text(), re.MULTILINE))
     installed = _needed("kvnode[dev]", "kvnode-client[cli]", "setuptools")
     assert {"grpcio", "cryptography", "cffi"} <= installed.keys()
     assert {name: written.get(name) for name in installed} == installed
 
 
-@pytest.mark.parametrize("file", [wheels.CONSTRAINTS, lowest.CONSTRAINTS], ids=lambda file: file.stem)
-def test_constraints_hold_versions_and_conditions_alone(file: Path) -> None:
+def test_constraints_hold_versions_and_conditions_alone() -> None:
     """No registry's address, no hash of one platform's files, no path."""
-    lines = [line for line in file.read_text().splitlines() if not line.startswith("#")]
+    lines = [line for line in wheels.CONSTRAINTS.read_text().splitlines() if not line.startswith("#")]
     assert len(lines) > 20
     strange = [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+( ; [\w .'<>=!()]+)?", line)]
     assert strange == []

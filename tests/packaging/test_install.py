@@ -109,7 +109,7 @@ def test_uninstall_of_a_stage_leaves_only_what_others_put_there(stage: Path, roo
         (room / "stage" / name).parent.mkdir(parents=True, exist_ok=True)
         (room / "stage" / name).write_text("mine")
     said = make("uninstall", room / "stage")
-    assert "kvnode is gone" in said
+    assert "kvnode was removed" in said
     left = {
         str(path.relative_to(room / "stage"))
         for path in (room / "stage").rglob("*")
@@ -197,7 +197,7 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
         kv.put("after", "upgrade")
         assert kv.get("before") is not None
         assert late.communicate("go\n", timeout=30)[0] == f"{first}\n"
-        with pytest.raises(SystemExit, match="still runs from"):
+        with pytest.raises(SystemExit, match="still running from"):
             install.uninstall(layout)
         cluster.stop("n1")
     assert '"level":"error"' not in cluster.log_tail("n1", 1000)
@@ -300,7 +300,7 @@ def test_install_says_what_comes_next_and_does_nothing_of_it(
     assert "\n  systemctl restart kvnode@NAME" in capsys.readouterr().out
     install.uninstall(layout)
     assert (
-        "Configuration (/etc/kvnode), data (/var/lib/kvnode) and the user kvnode are as they were."
+        "The configuration (/etc/kvnode), the data (/var/lib/kvnode) and the user kvnode were kept."
         in capsys.readouterr().out
     )
 
@@ -317,7 +317,7 @@ def test_install_with_a_python_that_the_unit_refuses_says_so(
     assert "in ExecPaths=: /elsewhere/bin/python3." in capsys.readouterr().out
     monkeypatch.setattr(install.sys, "executable", SYSTEM_PYTHON)
     install.install(layout)
-    assert "Beware" not in capsys.readouterr().out
+    assert "warning:" not in capsys.readouterr().out
 
 
 def test_install_over_what_others_put_there_refuses(layout: Layout, installs_nothing: None) -> None:
@@ -325,11 +325,15 @@ def test_install_over_what_others_put_there_refuses(layout: Layout, installs_not
     foreign = Path(layout.bindir, "kvctl")
     foreign.parent.mkdir(parents=True)
     foreign.write_text("another")
-    with pytest.raises(SystemExit, match=rf"{foreign} is there and was not put there by this: .*bindir="):
+    with pytest.raises(
+        SystemExit, match=rf"{foreign} exists and was not created by this installer: .*bindir="
+    ):
         install.install(layout)
     foreign.unlink()
     layout.link.mkdir(parents=True)
-    with pytest.raises(SystemExit, match=rf"{layout.link} is there and was not put there by this: .*appdir="):
+    with pytest.raises(
+        SystemExit, match=rf"{layout.link} exists and was not created by this installer: .*appdir="
+    ):
         install.install(layout)
     assert list(layout.link.iterdir()) == []
 
@@ -349,7 +353,7 @@ def test_uninstall_spares_a_program_that_took_the_place_of_ours(
 
 def test_uninstall_where_nothing_is_installed_says_so(layout: Layout) -> None:
     """Most likely another DESTDIR or appdir was meant."""
-    with pytest.raises(SystemExit, match=f"nothing of kvnode is installed in {layout.link}"):
+    with pytest.raises(SystemExit, match=f"kvnode is not installed in {layout.link}"):
         install.uninstall(layout)
 
 
@@ -368,7 +372,7 @@ def test_install_without_venv_module_names_debians_package(
 def test_install_with_an_old_python_says_which_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     """And how to name another one."""
     monkeypatch.setattr(install.sys, "version_info", (3, 9, 2, "final", 0))
-    with pytest.raises(SystemExit, match=r"needs Python 3\.11 or newer, and .* is 3\.9\. Say SYSTEM_PYTHON="):
+    with pytest.raises(SystemExit, match=r"needs Python 3\.11 or newer, but .* is 3\.9\. Set SYSTEM_PYTHON="):
         install.main(["install"])
 
 
@@ -379,7 +383,7 @@ def test_install_where_nothing_may_be_written_says_who_may(
     monkeypatch.setattr(install.os, "access", lambda path, mode: False)
     with pytest.raises(
         SystemExit,
-        match=r"permission denied\. Run it as root, or below a directory of yours: DESTDIR=stage\.",
+        match=r"permission denied\. Run as root, or use a directory that you own: DESTDIR=stage\.",
     ):
         install.main(["install", f"--appdir={layout.appdir}", f"--bindir={layout.bindir}"])
 

@@ -1,0 +1,114 @@
+"""Resolves the project's dependencies with uv, from the package indexes that pip is configured to use.
+
+    python tools/dependencies.py lock       # add and remove pins in constraints.txt, and keep the others
+    python tools/dependencies.py upgrade    # move every pin to the newest allowed version
+    python tools/dependencies.py lowest     # install the lowest allowed versions into .venv-lowest
+
+The lock file is constraints.txt instead of uv.lock, because pip can read it and it names no package index.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
+
+from tools import wheels
+
+LOWEST_VENV = wheels.ROOT / ".venv-lowest"
+TEST_TOOLS = (
+    "anyio",
+    "hypothesis",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "pytest-xdist",
+    "pyyaml",
+    "ruff",
+    "trustme",
+)
+UV_VARIABLES = {
+    "index-url": "UV_DEFAULT_INDEX",
+    "extra-index-url": "UV_INDEX",
+    "find-links": "UV_FIND_LINKS",
+    "trusted-host": "UV_INSECURE_HOST",
+    "cert": "SSL_CERT_FILE",
+    "client-cert": "SSL_CLIENT_CERT",
+    "proxy": "ALL_PROXY",
+    "timeout": "UV_HTTP_TIMEOUT",
+    "default-timeout": "UV_HTTP_TIMEOUT",
+}
+"""The environment variable that passes each pip setting to uv, which does not read pip's configuration."""
+
+
+def lock(*options: str) -> None:
+    """Write constraints.txt, which is valid for every supported Python version and platform."""
+    requirements = wheels.requirements("kvnode[dev,fuzz,test-slow]", "kvnode-client[cli]")
+    compile_pins(
+        [*requirements, *wheels.build_requirements()],
+        wheels.CONSTRAINTS,
+        "--universal",
+        "--python-version=3.11",
+        "--custom-compile-command=make lock",
+        *options,
+    )
+
+
+def install_lowest() -> None:
+    """Install the lowest allowed version of each direct runtime dependency into `LOWEST_VENV`."""
+    requirements = wheels.requirements("kvnode", "kvnode-client[cli]")
+    pins = LOWEST_VENV / "requirements.txt"
+    uv("venv", "--allow-existing", f"--python={sys.executable}", LOWEST_VENV)
+    # uv prefers the pins that are already in its output file, except for packages that it must "upgrade".
+    # Test tools and indirect dependencies therefore keep their locked versions wherever those still fit.
+    shutil.copy(wheels.CONSTRAINTS, pins)
+    unpinned = [f"--upgrade-package={re.split('[<>=;]', requirement)[0]}" for requirement in requirements]
+    compile_pins([*requirements, *TEST_TOOLS], pins, "--resolution=lowest-direct", *unpinned)
+    uv("pip", "sync", f"--python={LOWEST_VENV}", pins)
+    site_packages = next(LOWEST_VENV.glob("lib/*/site-packages"))
+    (site_packages / "kvnode.pth").write_text(f"{wheels.ROOT}\n{wheels.ROOT / 'client'}\n")
+
+
+def compile_pins(requirements: list[str], output: Path, *options: str) -> None:
+    """Resolve `requirements` and write one pin per package to `output`."""
+    stdin = "\n".join(requirements)
+    uv("pip", "compile", "--no-annotate", f"--output-file={output}", *options, "-", stdin=stdin)
+
+
+def uv(*arguments: str | Path, stdin: str = "") -> None:
+    """Run uv, and exit if it fails. Variables that the caller has set take precedence over pip's settings."""
+    command = [sys.executable, "-m", "uv", "--quiet", *arguments]
+    environment = pip_settings() | wheels.ENVIRONMENT
+    if subprocess.run(command, input=stdin, text=True, env=environment).returncode:
+        sys.exit("dependencies: uv failed; see its error above")
+
+
+def pip_settings() -> dict[str, str]:
+    """Return pip's index and network settings as environment variables for uv."""
+    listing = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    settings = dict(line.split("=", 1) for line in listing.splitlines())
+    variables = {"UV_INDEX_STRATEGY": "unsafe-best-match"}  # Consider all indexes, as pip does.
+    for section in ("global", "install", ":env:"):  # A later section overrides an earlier one.
+        for name, variable in UV_VARIABLES.items():
+            if value := settings.get(f"{section}.{name}"):
+                separator = "," if name == "find-links" else " "
+                variables[variable] = separator.join(ast.literal_eval(value).split())
+    return variables
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["lock"]:
+            lock()
+        case ["upgrade"]:
+            lock("--upgrade")
+        case ["lowest"]:
+            install_lowest()
+        case _:
+            sys.exit(__doc__)
