@@ -174,9 +174,10 @@ fmt: setup ## Format the code and sort its imports.
 	$(BIN)/ruff check --quiet --fix-only .
 	$(BIN)/ruff format .
 
-lint: setup ## Run the linters and check the formatting.
+lint: setup ## Run the linters, and check the formatting and the import layers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	PYTHONPATH=client $(BIN)/lint-imports --no-cache
 
 type: setup ## Check types with mypy in strict mode.
 	$(BIN)/mypy

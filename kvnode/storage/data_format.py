@@ -11,7 +11,7 @@ version 1 it names the release that wrote the file, for operators.
 Invariants:
 - `ensure_format` runs before anything else reads or writes the directory.
 - `FORMAT` is written atomically: it is synced under a temporary name and then renamed. A directory without
-  the file has the version of its segments, or `UNMARKED`, so a crash before the rename is harmless.
+  the file has the version `UNMARKED`, so a crash before the rename is harmless.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from kvnode.storage.disk import Disk, OutOfSpace
 VERSION: Final = cluster_version.MIN_SUPPORTED
 """The format version of a new data directory."""
 UNMARKED: Final = 1
-"""The format version assumed if neither `FORMAT` nor a WAL segment states one."""
+"""The format version of a directory without `FORMAT`."""
 FORMAT_NAME: Final = "FORMAT"
 _NEW_NAME = "FORMAT.new"
 _SIZE_BYTES_MAX = 4096

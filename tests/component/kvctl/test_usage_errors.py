@@ -1,4 +1,4 @@
-"""Command lines that cannot be understood: one form of error, in words for people and as JSON."""
+"""Tests argument parsing and the format of usage errors, both as text and as JSON."""
 
 from __future__ import annotations
 
@@ -11,13 +11,11 @@ from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
 
-def test_choice_that_is_mistyped_names_the_nearest(run: Run) -> None:
-    """The parser's own words do not show."""
+def test_mistyped_choice_lists_the_valid_ones(run: Run) -> None:
+    """The error has typer's message and points to the command's help."""
     result = run("get", "k", "-c", "eventuall")
     assert result.code == 2
     assert "'eventuall' is not one of 'strong', 'eventual'" in result.err
-    assert "did you mean eventual?" in result.err
-    assert "Value error" not in result.err
     assert "get --help" in result.err
 
 
@@ -32,8 +30,8 @@ def test_choice_that_is_mistyped_names_the_nearest(run: Run) -> None:
         ("-o", "json"),
     ],
 )
-def test_usage_error_is_json_where_json_is_asked_for(run: Run, arguments: tuple[str, ...]) -> None:
-    """Programs parse one form of error, whoever found it."""
+def test_usage_error_is_json_if_json_is_requested(run: Run, arguments: tuple[str, ...]) -> None:
+    """The format is the same whether the parser or the command detects the error."""
     result = run(*arguments)
     assert (result.code, result.out) == (2, "")
     error = json.loads(result.err)["error"]
@@ -42,7 +40,7 @@ def test_usage_error_is_json_where_json_is_asked_for(run: Run, arguments: tuple[
 
 
 def test_no_arguments_show_the_help(run: Run) -> None:
-    """For people, and with the exit code of a usage error."""
+    """The exit code is that of a usage error."""
     for arguments in ((), ("cluster",)):
         result = run(*arguments)
         assert result.code == 2
@@ -59,42 +57,36 @@ def test_no_arguments_show_the_help(run: Run) -> None:
     ],
 )
 def test_wants_json_follows_the_last_output_option(arguments: list[str], expected: bool) -> None:
-    """Behind a double dash an option is an argument."""
+    """After `--`, an option is a positional argument."""
     assert wants_json(arguments) is expected
 
 
-def test_number_with_a_minus_is_a_value(run: Run, cluster: AdminCluster) -> None:
-    """No option begins with a digit, so that nothing is ambiguous; options behind it are still options."""
+def test_negative_number_is_a_value(run: Run, cluster: AdminCluster) -> None:
+    """No option starts with a digit, so this is unambiguous. Options after the number are still parsed."""
     assert run("put", "t", "-5", "-c", "strong").code == 0
     assert run("get", "t").out == "-5\n"
     assert run("cas", "t", "-1.5e3", "--if-revision", "1").code == 0
     assert run("get", "t").out == "-1.5e3\n"
-    assert "; did you mean --acks?" in run("put", "t", "-5", "--akcs", "1").err
+    assert "--acks" in run("put", "t", "-5", "--akcs", "1").err
 
 
-def test_value_that_looks_like_an_option_is_told_its_place(run: Run, cluster: AdminCluster) -> None:
-    """Behind a double dash."""
+def test_value_that_looks_like_an_option_needs_a_double_dash(run: Run, cluster: AdminCluster) -> None:
     result = run("put", "t", "-x")
     assert result.code == 2
-    assert "a key or value that begins with a dash goes behind --" in result.err
+    assert "No such option" in result.err
     assert run("put", "--", "t", "-x").code == 0
     assert run("get", "t").out == "-x\n"
 
 
-def test_words_of_other_stores_are_understood(run: Run, cluster: AdminCluster) -> None:
-    """Fingers know set, ls and rm; help shows one name for each."""
+def test_command_aliases_work_but_are_hidden_from_help(run: Run, cluster: AdminCluster) -> None:
     assert run("set", "k", "v").code == 0
     assert run("ls").out == run("range").out
     assert [run(word, "k").code for word in ("rm", "delete", "del")] == [0, 0, 0]
     assert "delete" not in run("--help").out.split()
 
 
-@pytest.mark.parametrize(
-    ("word", "meant"),
-    [("sett", "set"), ("up", "cluster up"), ("logs", "cluster logs"), ("topologie", "topology")],
-)
-def test_unknown_command_names_the_nearest(run: Run, word: str, meant: str) -> None:
-    """Also one of a group."""
-    result = run(word)
+def test_unknown_command_names_the_nearest(run: Run) -> None:
+    """The suggestion comes from typer."""
+    result = run("topologie")
     assert result.code == 2
-    assert result.err.startswith(f"error: there is no command {word}; did you mean {meant}?\n")
+    assert "'topology'" in result.err

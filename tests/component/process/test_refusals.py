@@ -15,7 +15,7 @@ import pytest
 import kvwire
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.tracing import Tracing
-from kvnode.process.startup_errors import DOCTOR, cannot_listen, cannot_start
+from kvnode.startup_errors import DOCTOR, cannot_listen, cannot_start
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import LmdbStore
 
@@ -27,17 +27,17 @@ UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
     [
         (
             OSError(errno.EADDRINUSE, "x"),
-            "the address is already in use: stop that process, or change node.listen",
+            "the address is already in use: stop the process that uses it, or change node.listen",
         ),
         (
             OSError(errno.EADDRNOTAVAIL, "x"),
-            "it is not an address of this host, now: correct node.listen, or start",
+            "it is not currently an address of this host: correct node.listen, or start",
         ),
         (PermissionError(errno.EACCES, "x"), "give the unit CAP_NET_BIND_SERVICE"),
         (OSError(errno.EMFILE, "x"), "too many open files: raise the limit of open files (LimitNOFILE=65536"),
         (UNKNOWN, "the name does not resolve (Name or service not known): correct node.listen"),
-        (OSError(errno.ENOBUFS, "No buffer space"), "No buffer space; see node.listen"),
-        (RuntimeError("in gRPC's words"), "in gRPC's words; see node.listen"),
+        (OSError(errno.ENOBUFS, "No buffer space"), "No buffer space; check node.listen"),
+        (RuntimeError("in gRPC's words"), "in gRPC's words; check node.listen"),
     ],
 )
 def test_address_that_cannot_be_had_is_refused_with_what_to_do(error: Exception, words: str) -> None:
@@ -88,7 +88,7 @@ def test_store_whose_map_does_not_fit_is_no_fault_of_the_disk(tmp_path: Path) ->
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False, preexec_fn=bound
     )
-    assert "OSError: the map of 35184372088832 bytes" in done.stderr, done.stderr
+    assert "OSError: cannot map 35184372088832 bytes" in done.stderr, done.stderr
     assert "lower storage.store_size_bytes_max" in done.stderr
 
 
