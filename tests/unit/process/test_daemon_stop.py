@@ -23,7 +23,7 @@ def stopping(drain: Any = done, stop: Any = done) -> Process:
     """A process whose node leaves and stops so."""
     config: Any = SimpleNamespace(security=None)
     one: Any = Process(config, lambda: config, SystemdNotifier({}))
-    one._supervision = SimpleNamespace(stop=lambda: None)
+    one._watchdog = SimpleNamespace(stop=lambda: None)
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
     one._node = SimpleNamespace(

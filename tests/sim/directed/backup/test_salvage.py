@@ -96,7 +96,7 @@ async def test_salvage_without_a_whole_log_takes_the_latest_flush(
         found = Salvage(given)
         assert contents(found.chunks())[b"k"].value == b"n2"
         assert sorted(found.header.losses[:3]) == [
-            "Shard 0 was recovered only up to its last flush: ALL LATER WRITES ARE LOST.",
             "Shard 0 of n2 cannot be replayed: it is corrupt.",
             "Shard 0 of n3 cannot be replayed: it is corrupt.",
+            "Shard 0 was recovered only up to its last flush: ALL LATER WRITES ARE LOST.",
         ]
