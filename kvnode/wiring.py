@@ -170,7 +170,7 @@ def build_storage(
         on_space_wanted=lambda: flusher.on_space_wanted(),
         on_watched=lambda shard: watches().on_watched(shard),
         on_settled=core.tracer.on_settled,
-        on_disk_moves_again=core.tracer.on_disk_moves_again,
+        on_disk_stall_ended=core.tracer.on_disk_moves_again,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
     space = Space(
@@ -294,7 +294,7 @@ def build_peers(
         transport=transport,
         replicate_interval=config.eventual.replicate_interval_ms / 1000,
         times=times,
-        on_held=lambda shard: serving().local.on_held(shard),
+        on_peer_stored=lambda shard: serving().local.on_held(shard),
         on_replicated=core.tracer.on_replicated,
     )
     outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
@@ -349,7 +349,7 @@ def _build_headers(
         cluster_map=core.first_map,
         clock=core.clock.now,
         observe=core.clock.observe,
-        lives=incarnations,
+        incarnations=incarnations,
         check_start=lambda peer, boot_id, address: membership().addresses.check_start(peer, boot_id, address),
     )
 

@@ -1,7 +1,8 @@
-"""The appends of all shards for one peer, in a pipeline.
+"""Pipelines the Raft appends of all shards to one peer.
 
-It pulls: when a request may leave it asks each waiting shard for its next append, so that whatever gathered meanwhile leaves
-together. A peer that cannot be reached is tried again after a pause; nothing queues for it.
+The pipeline pulls: when it has room for a request, it asks each waiting shard for its next append, so the
+entries that have accumulated travel together. If the peer is unreachable, the pipeline retries after a
+backoff and queues no messages for it.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 
 APPEND_TIMEOUT: Final[Seconds] = 5.0
-"""For one append to be answered. A frozen peer is found much earlier, by the failure detector."""
+"""The timeout for one append. The failure detector notices a frozen peer much earlier."""
 RETRY_BACKOFF: Final[Seconds] = 0.1
 _parse: Final = replication_pb2.AppendRequest.FromString
 
 
 class AppendPipeline:
-    """Say what you `want`, then `pump`."""
+    """Sends appends to one peer. Mark the shards that have work with `want`, then call `pump`."""
 
     def __init__(
         self,
@@ -46,18 +47,19 @@ class AppendPipeline:
         self._loop = driver.loop
         self._wanted: dict[Shard, None] = {}
         self._in_flight = 0
-        self._paused = self._stopped = False
+        self._paused = False
+        self._stopped = False
 
     def stop(self) -> None:
-        """Nothing more is sent, or heard."""
+        """Stop sending, and ignore the responses that are still in flight."""
         self._stopped = True
 
     def want(self, shard: Shard) -> None:
-        """The shard has something for the peer; it leaves with the next `pump`."""
+        """Include the shard in the next `pump`."""
         self._wanted[shard] = None
 
     def pump(self) -> None:
-        """Sends what is wanted, as far as the pipeline has room."""
+        """Send appends for the waiting shards until the limit of requests in flight is reached."""
         while (
             self._wanted
             and self._in_flight < limits.APPENDS_IN_FLIGHT_MAX
@@ -68,14 +70,16 @@ class AppendPipeline:
             if request is None:
                 return
             self._in_flight += 1
-            sent = self._times.clock()
-            self._transport.post(self.peer, request, APPEND_TIMEOUT, partial(self._on_answer, request, sent))
+            sent_at = self._times.clock()
+            self._transport.post(
+                self.peer, request, APPEND_TIMEOUT, partial(self._on_response, request, sent_at)
+            )
 
     def _next_request(self, now: Seconds) -> replication_pb2.AppendRequest | None:
         request = BytesWriter()
         wanted = self._wanted
         self._wanted = {}
-        # News of a commit that would soon need a message of its own travels along.
+        # Piggyback the commit indexes that would soon need a message of their own.
         for other in self._replicas.values():
             due = other.raft.commit_news_at
             if (
@@ -98,25 +102,25 @@ class AppendPipeline:
                 protobuf.write_message(request, 2, append.SerializeToString())
         return _parse(request.getvalue()) if len(request) else None
 
-    def _on_answer(self, request: replication_pb2.AppendRequest, sent: float, answer: Any) -> None:
+    def _on_response(self, request: replication_pb2.AppendRequest, sent_at: float, response: Any) -> None:
         self._in_flight -= 1
         if not self._stopped:
-            if isinstance(answer, Exception):
+            if isinstance(response, Exception):
                 self._driver.run(self._on_append_failed, request)
             else:
-                self._driver.run(self._on_appended, answer, sent)
+                self._driver.run(self._on_appended, response, sent_at)
 
-    def _on_appended(self, response: replication_pb2.AppendResponse, sent: float) -> None:
+    def _on_appended(self, response: replication_pb2.AppendResponse, sent_at: float) -> None:
         now = self._loop.time()
         timing = response.timing
         for result in response.results[:]:
             shard = result.shard
-            if shard not in self._replicas:  # This node has given it up meanwhile.
+            if shard not in self._replicas:  # The replica was removed while the append was in flight.
                 continue
             replica = self._replicas[shard]
             replica.on_append_result(self.peer, result, now)
             if result.success:
-                self._times.on_append(shard, self.peer, result.index, sent, timing)
+                self._times.on_append(shard, self.peer, result.index, sent_at, timing)
                 self._times.on_commit(shard, replica.raft.commit, self.peer)
             self._driver.wake(shard)
 

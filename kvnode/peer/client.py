@@ -1,4 +1,4 @@
-"""Requests to peers, a link a peer: `appends`, votes, eventual writes, snapshots."""
+"""The client for one peer: sends it appends, election messages, eventual writes and snapshots."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ logger = structlog.get_logger(__name__)
 
 VOTE_TIMEOUT: Seconds = 1.0
 RETRY_BACKOFF_MIN: Seconds = 0.005
-"""The first of a row of pauses; each is twice as long as the one before, up to `RETRY_BACKOFF`."""
+"""The first backoff. Each further one is twice as long, up to `RETRY_BACKOFF`."""
 REFUSALS_BEFORE_PROBING = 3
 PROBE_SIZE_BYTES = 16 * 1024
-"""A peer that keeps taking nothing gets requests of about this size. A full peer may refuse them for hours."""
+"""The request size for a peer that keeps accepting nothing. A full peer may reject writes for hours."""
 
 
 class PeerClient:
-    """Everything that leaves for one peer, except heartbeats."""
+    """Sends the shards' messages to one peer. Heartbeats are sent separately, by `Heartbeats`."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class PeerClient:
         transport: Transport,
         replicate_interval: Seconds,
         times: WalTimings,
-        on_held: Callable[[Shard], None],
+        on_peer_stored: Callable[[Shard], None],
         on_replicated: Callable[[NodeName, Sequence[replication_pb2.EventualWrite], float], None],
     ) -> None:
         self.peer = peer
@@ -51,37 +51,39 @@ class PeerClient:
         self._transport = transport
         self._replicate_interval = replicate_interval
         self._times = times
-        self._on_held = on_held
-        """Called when the peer holds more eventual writes of a shard, which may satisfy a write's `acks`."""
+        self._on_peer_stored = on_peer_stored
+        """Called when the peer reports its eventual writes of a shard, which may satisfy a write's `acks`."""
         self._on_replicated = on_replicated
         """Receives the traced writes that the peer has accepted, and the time at which they were sent."""
-        self._will_look = False
+        self._has_timer = False
         self._loop = driver.loop
-        self._turn = 0
-        """Whose eventual writes come first."""
+        self._rotation = 0
+        """The offset of the shard whose eventual writes go first in a request."""
         self.appends = AppendPipeline(peer, driver, replicas, transport, times)
         self._eventual = asyncio.Event()
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
 
     def start(self) -> None:
-        """Begins to pass eventual writes on."""
-        # Writes that this node accepted in an earlier incarnation may be held by nobody else: nothing but a new write would
-        # wake the loop for them.
+        """Start to replicate eventual writes."""
+        # Eventual writes from an earlier incarnation may exist only on this node. Wake the loop for them now,
+        # because otherwise only a new write would.
         self._eventual.set()
         self._tasks.start(self._replicate_eventual(), f"eventual to {self.peer}")
 
     async def stop(self) -> None:
-        """Ends all tasks."""
+        """Stop the append pipeline and cancel all tasks."""
         self.appends.stop()
         await self._tasks.stop()
 
-    # ---- elections --------------------------------------------------------------------------------------------------
+    # ---- elections -----------------------------------------------------------------------------------------
 
     def send(self, shard: Shard, message: Any) -> None:
-        """A vote request, or the word to campaign."""
-        self._tasks.start(self._ask(self._replicas[shard], message), f"election to {self.peer}")
+        """Send a `RequestVoteRequest` or a `TimeoutNowRequest` in the background."""
+        self._tasks.start(
+            self._send_election_message(self._replicas[shard], message), f"election to {self.peer}"
+        )
 
-    async def _ask(self, replica: Replica, message: Any) -> None:
+    async def _send_election_message(self, replica: Replica, message: Any) -> None:
         raft = replica.raft
         response = None
         refused = False
@@ -91,7 +93,7 @@ class PeerClient:
             refused = error.refused
         except KvnodeError:
             refused = True
-        if self._replicas.get(replica.shard) is not replica:  # This node has given it up meanwhile.
+        if self._replicas.get(replica.shard) is not replica:  # The replica was removed during the call.
             return
         if isinstance(response, election_pb2.RequestVoteResponse):
             raft.on_vote(self.peer, response, self._loop.time())
@@ -101,15 +103,19 @@ class PeerClient:
             leader.on_transfer_refused(raft, self.peer, message.term)
         self._driver.wake(replica.shard)
 
-    # ---- eventual writes --------------------------------------------------------------------------------------------
+    # ---- eventual writes -----------------------------------------------------------------------------------
 
     def want_eventual(self, at_once: bool) -> None:
-        """Eventual writes became durable here: pass them on. A leader's go with its log: for them the next look will do."""
-        if at_once or not self._will_look:
+        """Schedule the replication of eventual writes that have become durable on this node.
+
+        A leader's writes also travel in its log. The driver passes `at_once=False` for them, and they wait
+        for the replication timer if one is running.
+        """
+        if at_once or not self._has_timer:
             self._eventual.set()
 
     async def _replicate_eventual(self) -> None:
-        pause = self._replicate_interval
+        backoff = self._replicate_interval
         refusals = 0
         while True:
             await self._wait_for_eventual()
@@ -120,52 +126,54 @@ class PeerClient:
             size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
             if refusals >= REFUSALS_BEFORE_PROBING:
                 size = PROBE_SIZE_BYTES
-            # The shard that came first comes last the next time: a peer that takes nothing for it must not starve the others.
+            # Rotate the shards, so that a shard whose writes the peer rejects cannot starve the others.
             replicas = [
                 replica
                 for replica in self._replicas.values()
                 if self.peer in replica.raft.configuration.replicas
             ]
-            self._turn = (self._turn + 1) % max(1, len(replicas))
-            for replica in replicas[self._turn :] + replicas[: self._turn]:
+            self._rotation = (self._rotation + 1) % max(1, len(replicas))
+            for replica in replicas[self._rotation :] + replicas[: self._rotation]:
                 batches = replica.holder.batches_for(self.peer, replica.raft.leader, room, size, now)
                 room -= sum(len(batch.writes) for batch in batches)
                 size -= sum(batch.ByteSize() for batch in batches)
                 request.batches.extend(batches)
             if request.batches:
-                # A peer that cannot be reached, or takes nothing more (it is full, or has to apply first), is asked less often.
-                # (It may also be about to hear that a write is committed, which takes some milliseconds.)
+                # Back off if the peer is unreachable or accepts nothing, because it is full or must apply
+                # entries first. The first backoff is short: the peer may learn of a commit within
+                # milliseconds.
                 advanced = await self._replicate(request)
                 refusals = 0 if advanced else refusals + 1
                 self._eventual.set()
-                pause = (
+                backoff = (
                     self._replicate_interval
                     if advanced
-                    else min(max(2 * pause, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
+                    else min(max(2 * backoff, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
                 )
-                await asyncio.sleep(pause)
+                await asyncio.sleep(backoff)
 
     async def _wait_for_eventual(self) -> None:
         now = self._loop.time()
         deadlines = [r.holder.relay_deadline(now) for r in self._replicas.values() if r.holder.size]
         due = min((deadline for deadline in deadlines if deadline is not None), default=None)
-        self._will_look = due is not None
+        self._has_timer = due is not None
         if due is None:
             await self._eventual.wait()
             return
-        # Others' writes that wait for long are passed on; what the peer holds already is asked about once an interval.
+        # Wake up to hand off other nodes' writes that have been pending for too long. The lower bound limits
+        # how often the loop checks writes that the peer already has.
         with Timer(self._loop, max(due, now + RETRY_BACKOFF), self._eventual.set):
             await self._eventual.wait()
 
     async def _replicate(self, request: replication_pb2.ReplicateEventualRequest) -> bool:
-        sent = self._times.clock()
+        sent_at = self._times.clock()
         try:
             response = await self._transport.call(self.peer, request, APPEND_TIMEOUT)
         except (PeerUnreachable, KvnodeError):
             return False
         traced = [write for batch in request.batches for write in batch.writes if write.traceparent]
         if traced:
-            self._on_replicated(self.peer, traced, sent)
+            self._on_replicated(self.peer, traced, sent_at)
         advanced = False
         for held in response.held:
             if held.shard not in self._replicas:
@@ -174,11 +182,11 @@ class PeerClient:
             advanced = (
                 holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
             )
-            self._on_held(held.shard)
+            self._on_peer_stored(held.shard)
         return advanced
 
-    # ---- snapshots --------------------------------------------------------------------------------------------------
+    # ---- snapshots -----------------------------------------------------------------------------------------
 
     def want_snapshot(self, shard: Shard, send: Callable[[NodeName, Shard], Any]) -> None:
-        """The peer needs a snapshot of the shard; `send` is the coroutine function that brings it there."""
+        """Run `send(peer, shard)`, which transfers a snapshot, in the background."""
         self._tasks.start(send(self.peer, shard), f"snapshot of shard {shard} to {self.peer}")

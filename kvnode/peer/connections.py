@@ -25,7 +25,7 @@ class PeerConnections(Subsystem):
     times: WalTimings
 
     def start(self) -> None:
-        """Greet the peers and begin to replicate."""
+        """Send the first heartbeats and start to replicate."""
         self.heartbeats.start()
         self.outbox.start()
 

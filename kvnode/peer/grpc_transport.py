@@ -1,10 +1,11 @@
-"""The peer protocols over gRPC: two connections to each peer, one for heartbeats and votes, one for everything else.
+"""The gRPC transport between nodes.
 
-Heartbeats and appends go through long-lived streams, whose messages are cheaper than calls and keep their order; everything
-else is a unary call. A stream that breaks fails what is unanswered on it and is opened anew by the next call.
+Each peer gets two connections: a control connection for heartbeats, votes and other small messages, and a
+data connection for the rest. Heartbeats and appends use long-lived streams, which are cheaper than unary
+calls and preserve order. When a stream breaks, its outstanding requests fail and the next request reopens it.
 
-Calls that do not fit on the second connection get further ones. A call may wait on the peer for a session, a lock or a turn,
-and no other call may have to queue behind it (invariant 21).
+Unary calls that do not fit on the data connection get additional connections. A call may wait on the peer for
+a session, a lock or a reservation, and no other call may have to queue behind it (invariant 21).
 """
 
 from __future__ import annotations
@@ -35,15 +36,19 @@ from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 
-CALLS_END_WITHIN: Seconds = 10.0
+CLOSE_GRACE: Seconds = 10.0
+"""The time that calls in flight get to finish when their connection is replaced for new credentials."""
 CALLS_PER_CONNECTION_MAX = 768
-"""Unary calls in flight on a connection for data. A peer allows 1,024 streams; the rest is kept for appends and snapshots."""
+"""The limit of unary calls in flight on a data connection.
+
+A peer allows 1,024 streams. The rest are reserved for appends and snapshots.
+"""
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # (So long an attempt to connect may take: more than a round trip around the world.)
+    # This option is the timeout of a connection attempt. It exceeds a round trip around the world.
     ("grpc.min_reconnect_backoff_ms", 600),
-    # A peer that is back must be heard and fed soon: until it has caught up, no other may go. An attempt on a dead one costs
-    # next to nothing.
+    # Reconnect quickly, because no other node can be restarted until a returning peer has caught up. An
+    # attempt to connect to a dead peer costs almost nothing.
     ("grpc.max_reconnect_backoff_ms", 300),
     ("kvwire.handshake_patience_ms", 0),
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
@@ -57,18 +62,18 @@ CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
 
 
 class _Stream:
-    """One open stream: requests in, answers out, in the same order."""
+    """A bidirectional stream whose responses arrive in the order of the requests."""
 
     def __init__(
-        self, peer: NodeName, call: Any, loop: asyncio.AbstractEventLoop, give_up: Callable[[], None]
+        self, peer: NodeName, call: Any, loop: asyncio.AbstractEventLoop, on_timeout: Callable[[], None]
     ) -> None:
-        """`give_up` is called when an answer does not come in time."""
+        """Start to use `call`. `on_timeout` is called if a response is overdue."""
         self.peer = peer
         self._call = call
         self._loop = loop
-        self._give_up = give_up
+        self._on_timeout = on_timeout
         self._waiting: deque[tuple[Answered, Seconds]] = deque()
-        """Who waits for each answer, and until when; all requests of a stream have the same time."""
+        """The callback and deadline of each outstanding request. All have the same timeout."""
         self._watchdog: asyncio.TimerHandle | None = None
         self.broken = False
         self._was_open = False
@@ -81,56 +86,56 @@ class _Stream:
     def _post(self, request: Any) -> None:
         self._outgoing.put_nowait(request)
 
-    def send(self, request: Any, timeout: Seconds, answered: Answered) -> None:
-        """Sends a request; `answered` gets the answer, or why there is none."""
-        if self.broken:  # Its connection was lost while it began.
-            answered(PeerUnreachable(f"{self.peer}: the connection was lost", lost=True))
+    def send(self, request: Any, timeout: Seconds, callback: Answered) -> None:
+        """Send a request. `callback` receives the response or an exception."""
+        if self.broken:  # The connection was lost while the stream was being opened.
+            callback(PeerUnreachable(f"{self.peer}: the connection was lost", lost=True))
             return
         due = self._loop.time() + timeout
-        self._waiting.append((answered, due))
+        self._waiting.append((callback, due))
         if self._watchdog is None:
-            self._watchdog = self._loop.call_at(due, self._watch)
+            self._watchdog = self._loop.call_at(due, self._check_deadline)
         self._post(request)
 
-    def _watch(self) -> None:
-        """Looks after the oldest request. (One timer for all: nearly every answer comes long before it rings.)"""
+    def _check_deadline(self) -> None:
+        """Check the oldest request's deadline. One timer is enough, because timeouts are rare."""
         self._watchdog = None
         if self._waiting:
             due = self._waiting[0][1]
             if self._loop.time() >= due:
-                self._give_up()
+                self._on_timeout()
             else:
-                self._watchdog = self._loop.call_at(due, self._watch)
+                self._watchdog = self._loop.call_at(due, self._check_deadline)
 
     async def _write(self) -> None:
         try:
             while True:
                 await self._call.write(await self._outgoing.get())
         except (grpc.RpcError, asyncio.InvalidStateError):
-            pass  # The reader sees why, and says so.
+            pass  # The reader gets the same error and reports it.
 
     async def _read(self) -> None:
         error = None
         try:
-            while (answer := await self._call.read()) is not grpc.aio.EOF:
-                self._on_answer(answer)
+            while (response := await self._call.read()) is not grpc.aio.EOF:
+                self._on_response(response)
         except grpc.RpcError as broken:
             error = broken
         self._on_end(error)
 
-    def _on_answer(self, answer: Any) -> None:
+    def _on_response(self, response: Any) -> None:
         self._was_open = True
         if self._waiting:
-            self._waiting.popleft()[0](answer)
+            self._waiting.popleft()[0](response)
 
     def _on_end(self, error: grpc.RpcError | None) -> None:
         if error is None:
-            self.fail(PeerUnreachable(f"{self.peer} ended the stream", lost=True))
+            self.fail(PeerUnreachable(f"{self.peer} closed the stream", lost=True))
         else:
             self.fail(translate(self.peer, error, was_open=self._was_open))
 
     def fail(self, error: Exception) -> None:
-        """Ends the stream; what is unanswered fails with the error."""
+        """Close the stream, and fail its outstanding requests with `error`."""
         if self.broken:
             return
         self.broken = True
@@ -140,8 +145,8 @@ class _Stream:
         self._stop()
         waiting = self._waiting
         self._waiting = deque()
-        for answered, _ in waiting:
-            answered(error)
+        for callback, _ in waiting:
+            callback(error)
 
     def _stop(self) -> None:
         for task in self._tasks:
@@ -149,27 +154,28 @@ class _Stream:
                 task.cancel()
 
 
-class _PromptStream(_Stream):
-    """The same with kvwire, which needs no tasks for it."""
+class _CallbackStream(_Stream):
+    """A stream over kvwire, which uses callbacks instead of reader and writer tasks."""
 
     def _start(self) -> None:
-        self._call.listen(self._on_answer)
+        self._call.listen(self._on_response)
         self._call.add_done_callback(lambda call: self._on_end(call.failure))
 
     def _post(self, request: Any) -> None:
         self._call.post(request)
 
     def _stop(self) -> None:
-        """There is nothing else."""
+        """Do nothing, because there are no tasks to cancel."""
 
 
 def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> Exception:
-    """What a failed call says about the peer: its own error, that nobody listens, or that the connection was lost."""
-    answered = from_rpc_error(error)
-    if isinstance(answered, Unauthenticated):  # (Nothing for this node's own callers to hear.)
-        return PeerUnreachable(f"{peer}: {answered.message}", refused=not was_open)
-    if answered is not None:
-        return answered
+    """Convert a failed call to the error that the peer returned, or to `PeerUnreachable`."""
+    remote_error = from_rpc_error(error)
+    # The peer rejected this node's credentials. This node's clients must not take that for their own failure.
+    if isinstance(remote_error, Unauthenticated):
+        return PeerUnreachable(f"{peer}: {remote_error.message}", refused=not was_open)
+    if remote_error is not None:
+        return remote_error
     details = error.details() or ""
     refused = "failed to connect" in details.lower() or "connection refused" in details.lower()
     return PeerUnreachable(
@@ -178,36 +184,37 @@ def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> E
 
 
 class _Connection:
-    """One channel to a peer, with the streams that are open on it."""
+    """A channel to a peer, and the streams that are open on it."""
 
     def __init__(self, peer: NodeName, channel: grpc.aio.Channel, loop: asyncio.AbstractEventLoop) -> None:
         self.peer = peer
         self.channel = channel
         self._loop = loop
         self.methods = {kind: rpc.on(channel) for kind, rpc in (PEER_RPCS | FORWARDED_RPCS).items()}
-        """What calls them, by the type of the request."""
+        """The callable of each RPC, by request type."""
         self._open: dict[type, _Stream] = {}
         self.calls = 0
-        """Unary calls in flight."""
+        """The number of unary calls in flight."""
 
     @property
-    def backs_off(self) -> bool:
-        """Whether calls fail at once, as the last attempt to connect did."""
+    def is_backing_off(self) -> bool:
+        """True if calls fail immediately because the last connection attempt failed."""
         return self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
-    def stream(self, kind: type, give_up: Callable[[], None]) -> _Stream:
-        """The open stream for requests of a kind; `give_up` is told when one is not answered in time."""
+    def stream(self, kind: type, on_timeout: Callable[[], None]) -> _Stream:
+        """Return the stream for a request type, and open it if necessary."""
         stream = self._open.get(kind)
         if stream is None or stream.broken:
             call = self.methods[kind]()
-            make = _PromptStream if isinstance(call, kvwire.StreamStreamCall) else _Stream
-            stream = self._open[kind] = make(self.peer, call, self._loop, give_up)
+            make = _CallbackStream if isinstance(call, kvwire.StreamStreamCall) else _Stream
+            stream = make(self.peer, call, self._loop, on_timeout)
+            self._open[kind] = stream
         return stream
 
     async def call(
         self, request: Any, timeout: Seconds, metadata: Sequence[tuple[str, str]] | None = None
     ) -> Any:
-        """Make a unary call. Raises the peer's error or `PeerUnreachable`."""
+        """Make a unary call. Raise the peer's error or `PeerUnreachable`."""
         self.calls += 1
         try:
             return await self.methods[type(request)](request, timeout=timeout, metadata=metadata)
@@ -216,7 +223,7 @@ class _Connection:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and not task.cancelling():
-                # It was not us who was cancelled: the connection was replaced by a new one.
+                # This task was not cancelled. The call was, because its connection has been replaced.
                 raise PeerUnreachable(
                     f"{self.peer}: the connection was closed during the call", lost=True
                 ) from None
@@ -225,21 +232,21 @@ class _Connection:
             self.calls -= 1
 
     def fail(self, kind: type, error: Exception) -> None:
-        """Ends the stream for requests of a kind."""
+        """Fail the stream for a request type."""
         self._open[kind].fail(error)
 
-    async def close(self, why: str, grace: Seconds | None = None) -> None:
-        """Ends streams and channel; what is unanswered fails, calls after `grace`."""
+    async def close(self, reason: str, grace: Seconds | None = None) -> None:
+        """Fail the streams and close the channel. Unary calls get `grace` seconds to finish."""
         for stream in self._open.values():
-            stream.fail(PeerUnreachable(f"{self.peer}: {why}"))
+            stream.fail(PeerUnreachable(f"{self.peer}: {reason}"))
         await self.channel.close(grace)
 
 
 class _Peer:
-    """The two connections to one peer: a quick one for what is small and urgent, one for the bulk.
+    """The control connection and the data connections to one peer.
 
-    A connection can be dead without a word (a cable, a firewall that forgot it); TCP takes a minute or more to find out. So a
-    stream that got no answer in time takes its connection with it, and the next call opens a new one.
+    A connection can die silently, for example when a firewall drops its state, and TCP needs a minute or more
+    to notice. A stream that times out therefore causes its whole connection to be replaced.
     """
 
     def __init__(
@@ -252,18 +259,18 @@ class _Peer:
         self.quick = self._connect()
         self.bulk = self._connect()
         self._overflow: list[_Connection] = []
-        """Further connections for data. They are closed together with `bulk`."""
+        """Additional data connections. They are closed together with the first one."""
         self._closing = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:
         return _Connection(self.name, self.open_channel(), self._loop)
 
     def connection(self, kind: type) -> _Connection:
-        """Where requests of a kind go."""
+        """Return the connection for a request type."""
         return self.bulk if PEER_RPCS[kind].type == DATA else self.quick
 
     def bulk_with_room(self) -> _Connection:
-        """Return a connection for data that can start a unary call at once."""
+        """Return a data connection that can start a unary call at once."""
         for connection in (self.bulk, *self._overflow):
             if connection.calls < CALLS_PER_CONNECTION_MAX:
                 return connection
@@ -271,7 +278,7 @@ class _Peer:
         return self._overflow[-1]
 
     def renew(self, connection: _Connection) -> None:
-        """Gives a connection up for a new one; a second word about the same one changes nothing."""
+        """Replace a connection with a new one. Do nothing if it has been replaced already."""
         old = [connection]
         if connection is self.quick:
             self.quick = self._connect()
@@ -281,31 +288,31 @@ class _Peer:
             self._overflow = []
         else:
             return
-        for one in old:
+        for stale in old:
             self._closing.start(
-                one.close("the connection did not answer in time"), f"close a connection to {self.name}"
+                stale.close("the connection was closed after a timeout"), f"close a connection to {self.name}"
             )
 
     def reconnect(self) -> None:
-        """New connections for what comes; calls under way end on the old ones."""
+        """Open new connections for future calls. Unary calls in flight finish on the old ones."""
         old = (self.quick, self.bulk, *self._overflow)
         self.quick = self._connect()
         self.bulk = self._connect()
         self._overflow = []
         for connection in old:
             self._closing.start(
-                connection.close("credentials have changed", CALLS_END_WITHIN), f"reconnect to {self.name}"
+                connection.close("credentials have changed", CLOSE_GRACE), f"reconnect to {self.name}"
             )
 
     async def close(self) -> None:
-        """Ends streams and connections."""
+        """Close all connections."""
         for connection in (self.quick, self.bulk, *self._overflow):
             await connection.close("this node is stopping")
         await self._closing.finish()
 
 
 class GrpcTransport:
-    """`Transport` over gRPC, carried by `carrier`: "kvwire" or "grpcio"."""
+    """A `Transport` over gRPC. `carrier` selects the implementation: "kvwire" or "grpcio"."""
 
     def __init__(
         self,
@@ -316,17 +323,17 @@ class GrpcTransport:
     ) -> None:
         self._credentials = credentials
         self.access_epoch = 0
-        """Of the rules by which this node lets requests in."""
+        """The epoch of the access rules with which this node authorizes the requests that it forwards."""
         self._peers: dict[NodeName, _Peer] = {}
         self._carrier = carrier
         self._loop = loop
-        self._leaving = BackgroundTasks(loop)
+        self._closing = BackgroundTasks(loop)
         self.set_peers(peers)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
-        """See `Transport.set_peers`."""
+        """Connect to new or moved peers, and close the connections that are no longer needed."""
         for name in [name for name, peer in self._peers.items() if addresses.get(name) != peer.address]:
-            self._leaving.start(self._peers.pop(name).close(), f"close the connections to {name}")
+            self._closing.start(self._peers.pop(name).close(), f"close the connections to {name}")
         for name, address in addresses.items():
             if name not in self._peers:
                 self._peers[name] = _Peer(
@@ -337,65 +344,66 @@ class GrpcTransport:
         return async_channel(self._carrier, address, CHANNEL_OPTIONS, self._credentials, node_of(name))
 
     def use(self, credentials: Credentials) -> None:
-        """Calls with these from now on."""
+        """Use `credentials` for future calls, and reconnect if they have changed."""
         if credentials != self._credentials:
             self._credentials = credentials
             for peer in self._peers.values():
                 peer.reconnect()
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
-        """See `Transport.post`."""
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+        """Send a heartbeat or an append on its stream."""
         peer = self._peers.get(to)
         kind = type(request)
         if peer is None:
-            answered(_stranger(to))
+            callback(_not_a_member(to))
             return
         connection = peer.connection(kind)
-        if connection.backs_off:
-            answered = _repeated(answered)
-        connection.stream(kind, partial(self._give_up, peer, connection, kind, timeout)).send(
-            request, timeout, answered
+        if connection.is_backing_off:
+            callback = _flag_repeated(callback)
+        connection.stream(kind, partial(self._on_timeout, peer, connection, kind, timeout)).send(
+            request, timeout, callback
         )
 
-    def _give_up(self, peer: _Peer, connection: _Connection, kind: type, timeout: Seconds) -> None:
-        connection.fail(kind, PeerUnreachable(f"{peer.name} did not answer within {timeout:.1f} s"))
+    def _on_timeout(self, peer: _Peer, connection: _Connection, kind: type, timeout: Seconds) -> None:
+        connection.fail(kind, PeerUnreachable(f"{peer.name} did not respond within {timeout:.1f} s"))
         peer.renew(connection)
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
-        """See `Transport.call`."""
+        """Send a request, on its stream if it has one, and return the response."""
         kind = type(request)
         if PEER_RPCS[kind].shape == "stream_stream":
             future: asyncio.Future[Any] = self._loop.create_future()
-            self.post(to, request, timeout, partial(_settle, future))
+            self.post(to, request, timeout, partial(_resolve_future, future))
             return await future
         peer = self._peer(to)
-        if kind is members_pb2.IntroduceRequest and peer.connection(kind).backs_off:
-            peer.renew(peer.connection(kind))  # An operator may wait for this, who has just started the peer.
+        if kind is members_pb2.IntroduceRequest and peer.connection(kind).is_backing_off:
+            # Skip the reconnect backoff: an operator may have just started the peer and be waiting.
+            peer.renew(peer.connection(kind))
         connection = peer.bulk_with_room() if PEER_RPCS[kind].type == DATA else peer.quick
         return await connection.call(request, max(timeout, 0.001))
 
     def _peer(self, name: NodeName) -> _Peer:
         peer = self._peers.get(name)
         if peer is None:
-            raise _stranger(name)
+            raise _not_a_member(name)
         return peer
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """See `Transport.forward`."""
+        """Forward a client's request with its hop count, the access epoch and the trace context."""
         metadata = [(HOPS, str(hops)), (ACCESS_EPOCH, str(self.access_epoch)), *inject()]
         return await self._peer(to).bulk_with_room().call(request, timeout, metadata)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
-        """See `Transport.watch`."""
+        """Open a watch stream on a new connection."""
         if to not in self._peers:
-            raise Unavailable(str(_stranger(to)))
+            raise Unavailable(str(_not_a_member(to)))
         peer = self._peers[to]
         return AsyncWatchStream(peer.open_channel(), peer.address, on_response, on_end)
 
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
-        """See `Transport.install_snapshot`."""
+        """Stream a snapshot on the data connection."""
         try:
             call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](
                 requests, timeout=timeout
@@ -406,25 +414,25 @@ class GrpcTransport:
             raise translate(to, error) from None
 
     async def close(self) -> None:
-        """See `Transport.close`."""
-        await asyncio.gather(*(peer.close() for peer in self._peers.values()), self._leaving.finish())
+        """Close the connections to all peers."""
+        await asyncio.gather(*(peer.close() for peer in self._peers.values()), self._closing.finish())
 
 
-def _stranger(name: NodeName) -> PeerUnreachable:
-    return PeerUnreachable(f"{name} is no member of the cluster, as far as this node knows", refused=True)
+def _not_a_member(name: NodeName) -> PeerUnreachable:
+    return PeerUnreachable(f"{name} is not a member according to this node's cluster map", refused=True)
 
 
-def _settle(future: asyncio.Future[Any], answer: Any) -> None:
+def _resolve_future(future: asyncio.Future[Any], response: Any) -> None:
     if not future.done():
-        future.set_exception(answer) if isinstance(answer, Exception) else future.set_result(answer)
+        future.set_exception(response) if isinstance(response, Exception) else future.set_result(response)
 
 
-def _repeated(answered: Answered) -> Answered:
-    """What fails while nobody tries to connect repeats why the last attempt failed."""
+def _flag_repeated(callback: Answered) -> Answered:
+    """Wrap a callback to flag `PeerUnreachable` errors that repeat the last failed connection attempt."""
 
-    def repeat(answer: Any) -> None:
-        if isinstance(answer, PeerUnreachable):
-            answer.repeated = True
-        answered(answer)
+    def repeat(response: Any) -> None:
+        if isinstance(response, PeerUnreachable):
+            response.repeated = True
+        callback(response)
 
     return repeat

@@ -1,6 +1,6 @@
-"""What a node does with a peer's request: checks the envelope, hands the message to whoever it is for, seals the answer.
+"""Handles requests from peers: checks the header, dispatches by type, and adds the response's header.
 
-Every protocol's request passes here, whatever transport brought it; so the simulator's nodes and real ones behave alike.
+Every transport delivers its requests here, so simulated and real nodes behave alike.
 """
 
 from __future__ import annotations
@@ -38,26 +38,29 @@ class PeerHandler(Subsystem):
         self,
         driver: Driver,
         replicas: dict[Shard, Replica],
-        envelopes: PeerHeaders,
+        headers: PeerHeaders,
         heartbeats: Heartbeats,
-        membership: Liveness,
+        liveness: Liveness,
         snapshots: Snapshots,
         times: WalTimings,
         others: Mapping[type, Callable[[Any], Awaitable[Any]]],
         check: Callable[[Any], None],
     ) -> None:
-        """`others`: who answers the requests of two-phase commit, and those about members, by their type. `check` refuses what
-        no correct peer sends."""
+        """Create the handler.
+
+        `others` has the handlers of other subsystems, such as two-phase commit and membership, by request
+        type. `check` raises `InvalidRequest` for a request that no correct peer would send.
+        """
         self._driver = driver
         self._replicas = replicas
-        self._envelopes = envelopes
+        self._headers = headers
         self._heartbeats = heartbeats
-        self._membership = membership
+        self._liveness = liveness
         self._snapshots = snapshots
-        self.inbound = Inbound(driver, replicas, envelopes, heartbeats, times, check)
+        self.inbound = Inbound(driver, replicas, headers, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
-            failure_detection_pb2.ProbeRequest: membership.on_probe,
+            failure_detection_pb2.ProbeRequest: liveness.on_probe,
             gossip_pb2.ExchangeRequest: self._gossip,
             election_pb2.RequestVoteRequest: self._request_vote,
             election_pb2.TimeoutNowRequest: self._timeout_now,
@@ -69,18 +72,23 @@ class PeerHandler(Subsystem):
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Forget removed members."""
-        self.inbound.set_peers(peers_in(cluster_map, self._envelopes.me))
+        self.inbound.set_peers(peers_in(cluster_map, self._headers.me))
 
     async def handle(self, request: Any) -> Any:
-        """Answers one request. Raises `WrongCluster` for a stranger's, and what the request's protocol raises."""
+        """Handle a request and return the response.
+
+        Raises:
+            WrongCluster: The sender is not a member of this cluster.
+            KvnodeError: The request is invalid, or its handler failed.
+        """
         if type(request) is members_pb2.IntroduceRequest:
-            self._envelopes.check_stranger(request)
+            self._headers.check_stranger(request)
         else:
-            self._envelopes.check(request)
+            self._headers.check(request)
         self.inbound.check_content(request)
-        cause = request.message.trace.traceparent
-        if cause and (span := span_context_of(cause)) is not None:
-            attach(context_of(span))  # It ends with the task.
+        traceparent = request.message.trace.traceparent
+        if traceparent and (span := span_context_of(traceparent)) is not None:
+            attach(context_of(span))  # The context ends with the task, so it needs no detach.
         handler: Any = self._handlers.get(type(request))
         invariant(handler is not None, f"no handler for {type(request).__name__}")
         try:
@@ -88,41 +96,41 @@ class PeerHandler(Subsystem):
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
-        return self._envelopes.seal(request.message.from_node, answer)
+        return self._headers.seal(request.message.from_node, answer)
 
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse:
-        """Takes a snapshot's parts until one is answered; a stream that ends early leaves everything as it was."""
+        """Receive a snapshot's chunks until one yields a response. A truncated stream installs nothing."""
         response = replication_pb2.InstallSnapshotResponse(success=False)
         sender = ""
         async for request in requests:
-            self._envelopes.check(request)
+            self._headers.check(request)
             self.inbound.check_content(request)
             sender = request.message.from_node
             answer = await self._snapshots.on_part(request)
             if answer is not None:
                 response = answer
                 break
-        sealed: replication_pb2.InstallSnapshotResponse = self._envelopes.seal(sender, response)
-        return sealed
+        self._headers.seal(sender, response)
+        return response
 
     def _replica(self, shard: Shard) -> Replica:
         replica = self._replicas.get(shard)
         if replica is None:
-            raise StaleShardMap(f"{self._envelopes.me} holds no replica of shard {shard}", shard=shard)
+            raise StaleShardMap(f"{self._headers.me} has no replica of shard {shard}", shard=shard)
         return replica
 
     def _voters_of(self, replica: Replica) -> Configuration:
-        """Return the voters in the replica's log, or those in the cluster map if the log names a removed member.
+        """Return the voters in the replica's log, or in the cluster map if the log names a removed member.
 
-        Such a log is behind, and the removed member will never answer. The shard may need this replica's vote to elect the
-        leader that would bring the log up to date.
+        Such a log is outdated, and the removed member will never respond. The shard may need this replica's
+        vote to elect the leader that would bring the log up to date.
         """
         logged = replica.raft.configuration
-        if all(name in self._envelopes.uids for name in logged.electorate):
+        if all(name in self._headers.uids for name in logged.electorate):
             return logged
-        return Configuration(tuple(self._envelopes.map.shards[replica.shard].now.voters))
+        return Configuration(tuple(self._headers.map.shards[replica.shard].now.voters))
 
     async def _heartbeat(
         self, request: failure_detection_pb2.HeartbeatRequest
@@ -130,7 +138,7 @@ class PeerHandler(Subsystem):
         return self._heartbeats.on_heartbeat(request)
 
     async def _gossip(self, request: gossip_pb2.ExchangeRequest) -> gossip_pb2.ExchangeResponse:
-        return self._membership.gossip.on_exchange(request, self._driver.loop.time())
+        return self._liveness.gossip.on_exchange(request, self._driver.loop.time())
 
     async def _request_vote(
         self, request: election_pb2.RequestVoteRequest
@@ -139,7 +147,8 @@ class PeerHandler(Subsystem):
         future = self._driver.loop.create_future()
         if not self._heartbeats.is_introduced_to(self._voters_of(replica)):
             raise Unavailable(
-                f"{self._envelopes.me} has just started: it votes when a majority knows that it is no old copy"
+                f"{self._headers.me} has just started and cannot vote until a majority has confirmed "
+                "that its data directory is not stale"
             )
         replica.raft.on_request_vote(request, future, self._driver.loop.time())
         self._driver.wake(request.shard)
@@ -162,7 +171,7 @@ class PeerHandler(Subsystem):
         replica = self._replica(request.shard)
         if not replica.is_leader:
             raise NotLeader(
-                f"shard {request.shard}: {self._envelopes.me} does not lead it",
+                f"shard {request.shard}: {self._headers.me} is not the leader",
                 shard=request.shard,
                 leader="",
             )
@@ -182,7 +191,8 @@ class PeerHandler(Subsystem):
     ) -> replication_pb2.ReplicateEventualResponse:
         now = self._driver.loop.time()
         held: asyncio.Future[list[replication_pb2.EventualHeld]] = self._driver.loop.create_future()
-        # (Of a shard that is not here, or not any more, nothing is held: who sent it asks somebody else.)
+        # Skip shards that have no replica here. The response acknowledges nothing for them, so the sender
+        # keeps their writes and relies on the other replicas.
         batches = [batch for batch in request.batches if batch.shard in self._replicas]
         collector: Collector[replication_pb2.EventualHeld] = Collector(
             len(batches), lambda results: resolve(held, results)

@@ -1,4 +1,4 @@
-"""The envelope of every peer message: who sends, to whom, in which cluster and incarnation; checked on arrival."""
+"""Adds and checks the header of every peer message: sender, receiver, cluster and incarnation."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from kvnode.runtime.incarnations import IncarnationTracker
 from kvnode.types import Hlc, NodeName
 
 UID_SIZE_MAX: Final = 128
-"""Characters of a data directory's id."""
+"""The maximum length of a data directory's id, in characters."""
 OTHER_HISTORY: Final = "other_history"
-"""The key of the receiver's history in a `WrongCluster` for a sender with the same cluster id and another history."""
+"""The `WrongCluster` metadata key for the receiver's generation, set if only the generation differs."""
 
 TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
-"""What requests and answers are about."""
+"""The `MessageType` of each request and response class."""
 HEARTBEATS: Final = (failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse)
-"""By these a node introduces each of its starts."""
+"""The messages that carry the boot ids with which a node introduces a new incarnation."""
 
 
 class PeerHeaders:
-    """Stamps what leaves and checks what arrives."""
+    """Adds the header to outgoing peer messages, and checks the header of incoming ones."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class PeerHeaders:
         cluster_map: ClusterMap,
         clock: Callable[[], Hlc],
         observe: Callable[[Hlc], bool],
-        lives: IncarnationTracker,
+        incarnations: IncarnationTracker,
         check_start: Callable[[NodeName, int, str], None],
     ) -> None:
         self.me = me
@@ -48,122 +48,136 @@ class PeerHeaders:
         self.incarnation = incarnation
         self.clock = clock
         self.observe = observe
-        self.lives = lives
+        self.lives = incarnations
         self._next_id = 0
         self._check_start = check_start
-        """May refuse a new start of a peer before it is recorded; see `Addresses.check_start`."""
+        """May reject a peer's new incarnation before it is recorded. See `Addresses.check_start`."""
         self.follow(cluster_map)
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Who is a member from now on."""
+        """Use the members, cluster version and generation of `cluster_map` from now on."""
         self.map = cluster_map
         self.level = cluster_map.level
         self.history = cluster_map.history
-        self._sealed: dict[tuple[NodeName, type], bytes] = {}
-        """What all envelopes of a kind for a member have in common."""
+        self._constant_fields: dict[tuple[NodeName, type], bytes] = {}
+        """The serialized header fields that are constant for a receiver and a message class."""
         self.uids = {member.name: member.uid for member in cluster_map.members}
-        """The data directory of each member; empty: it has not come yet."""
+        """The id of each member's data directory. It is empty for a member that has not joined yet."""
 
     def seal(self, to: NodeName, message: Any) -> Any:
-        """Fills the envelope of a request or an answer for `to`."""
+        """Fill in the header of a request or response for node `to`, and return the message."""
         self._next_id += 1
-        known = self._sealed.get((to, type(message)))
-        if known is None:
-            known = self._envelope(to, TYPES[type(message)])
+        prefix = self._constant_fields.get((to, type(message)))
+        if prefix is None:
+            prefix = self._encode_constant_fields(to, TYPES[type(message)])
             if to in self.uids:
-                self._sealed[to, type(message)] = known
+                self._constant_fields[to, type(message)] = prefix
         out = BytesWriter()
-        out.write(known)
+        out.write(prefix)
         protobuf.write_varint(out, 1, self._next_id)
         protobuf.fixed(out, 5, self.clock())
         message.message.MergeFromString(out.getvalue())
         return message
 
-    def _envelope(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
-        envelope = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
-        envelope.cluster_id = self.cluster_id
-        envelope.protocol_version = self.level
-        envelope.from_incarnation = self.incarnation
-        envelope.from_uid = self.uid
-        envelope.map_epoch = self.map.epoch
-        return envelope.SerializeToString()
+    def _encode_constant_fields(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
+        header = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
+        header.cluster_id = self.cluster_id
+        header.protocol_version = self.level
+        header.from_incarnation = self.incarnation
+        header.from_uid = self.uid
+        header.map_epoch = self.map.epoch
+        return header.SerializeToString()
 
     def check_stranger(self, message: Any) -> None:
-        """Raises `WrongCluster` for a message of another cluster; its sender need be no member."""
-        envelope: message_pb2.Message = message.message
-        sender = envelope.from_node
-        if envelope.cluster_id != self.cluster_id:
+        """Check that a message belongs to this cluster. The sender does not have to be a member.
+
+        Raises:
+            WrongCluster: The cluster id or generation differs, or the cluster version is unsupported.
+            InvalidRequest: The id of the sender's data directory is missing or too long.
+        """
+        header: message_pb2.Message = message.message
+        sender = header.from_node
+        if header.cluster_id != self.cluster_id:
             raise WrongCluster(
-                f"{self.me} belongs to cluster {self.cluster_id}, the message of {sender[:64] or 'an unnamed node'} to "
-                f"{envelope.cluster_id[:64] or 'none'}: check cluster.id and cluster.members in both configurations"
+                f"{self.me} belongs to cluster {self.cluster_id}, but {sender[:64] or 'an unnamed node'} "
+                f"sent a message for cluster {header.cluster_id[:64] or '(unset)'}: "
+                "check cluster.id and cluster.members in both configurations"
             )
-        # (Who belongs to no cluster yet speaks none: it learns by the map whether it can join.)
-        if envelope.history and not cluster_version.is_supported(envelope.protocol_version):
+        # A node that has not joined yet has no cluster version. The map tells it whether it can join.
+        if header.history and not cluster_version.is_supported(header.protocol_version):
             raise WrongCluster(
-                f"{sender[:64]} speaks level {envelope.protocol_version} of the peer protocols, {self.me} {cluster_version.MIN_SUPPORTED} to "
-                f"{cluster_version.newest()}: install a release that both know"
+                f"{sender[:64]} uses cluster version {header.protocol_version}, but {self.me} supports "
+                f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
+                "install releases that support a common version"
             )
-        if not 0 < len(envelope.from_uid) <= UID_SIZE_MAX:
-            raise InvalidRequest("message.from_uid", f"{sender} does not say which data directory it has")
-        if envelope.history not in (0, self.history):
+        if not 0 < len(header.from_uid) <= UID_SIZE_MAX:
+            raise InvalidRequest("message.from_uid", f"{sender} sent no valid data directory id")
+        if header.history not in (0, self.history):
             raise WrongCluster(
-                f"{sender[:64]} belongs to another cluster that was founded as {self.cluster_id}: one of the two data "
-                f"directories is from before. Start {sender[:64]} with that of this cluster, or with an empty one",
+                f"{sender[:64]} belongs to another generation of cluster {self.cluster_id}: one of the two "
+                f"data directories is left over from an earlier cluster. Start {sender[:64]} with its data "
+                "directory from this cluster, or with an empty one",
                 **{OTHER_HISTORY: self.history},
             )
 
     def check(self, message: Any) -> None:
-        """Raises `WrongCluster` for a message that is not for this node, or not from a member; `OldCopy`, `Unavailable` as
-        `IncarnationTracker.check`."""
-        envelope: message_pb2.Message = message.message
-        sender = envelope.from_node
-        known = self.uids.get(sender)
-        # (All that there is to say of a member's messages, but for its start, in one look.)
+        """Check that a message is for this node and from a member's current incarnation.
+
+        A valid message also advances the hybrid logical clock.
+
+        Raises:
+            WrongCluster: The message is for another node, or its sender is not a member.
+            StaleDataDir: The sender runs on an outdated copy of its data directory.
+            Unavailable: The sender's incarnation has not been introduced yet.
+        """
+        header: message_pb2.Message = message.message
+        sender = header.from_node
+        known_uid = self.uids.get(sender)
+        # Fast path: one condition covers everything except the incarnation.
         if (
-            known != envelope.from_uid
-            or not known
+            known_uid != header.from_uid
+            or not known_uid
             or sender == self.me
-            or envelope.to_node != self.me
-            or envelope.history != self.history
-            or envelope.protocol_version != self.level
-            or envelope.cluster_id != self.cluster_id
+            or header.to_node != self.me
+            or header.history != self.history
+            or header.protocol_version != self.level
+            or header.cluster_id != self.cluster_id
         ):
-            self._refuse(message, known)
-        marks = message.lives if type(message) in HEARTBEATS else ()
+            self._diagnose_mismatch(message, known_uid)
+        boot_ids = message.lives if type(message) in HEARTBEATS else ()
         if (
-            marks
+            boot_ids
             and message.address
-            and self.lives.is_new(envelope.from_uid, envelope.from_incarnation, marks)
+            and self.lives.is_new(header.from_uid, header.from_incarnation, boot_ids)
         ):
-            self._check_start(sender, marks[-1], message.address)
+            self._check_start(sender, boot_ids[-1], message.address)
         try:
-            self.lives.check(sender, envelope.from_uid, envelope.from_incarnation, marks)
+            self.lives.check(sender, header.from_uid, header.from_incarnation, boot_ids)
         except Unavailable:
-            # (Where the map that it knows lacks this node, no heartbeat will ever introduce its start.)
+            # If the sender's cluster map lacks this node, no heartbeat will ever introduce its incarnation.
             if type(message) is not members_pb2.IntroduceResponse:
                 raise
-        self.observe(envelope.sent_at)
+        self.observe(header.sent_at)
 
-    def _refuse(self, message: Any, known: str | None) -> None:
-        """Raises why a message is none of a member's; a level that both speak is no reason."""
+    def _diagnose_mismatch(self, message: Any, known_uid: str | None) -> None:
+        """Raise the error that explains a header mismatch. Another supported cluster version is allowed."""
         self.check_stranger(message)
-        envelope = message.message
-        sender = envelope.from_node
-        if envelope.to_node != self.me:
+        header = message.message
+        sender = header.from_node
+        if header.to_node != self.me:
             raise WrongCluster(
-                f"this is {self.me}, the message is for {envelope.to_node[:64]!r}: check the addresses in cluster.members"
+                f"{self.me} received a message for {header.to_node[:64]!r}: "
+                "check the addresses in cluster.members"
             )
-        if known is None or sender == self.me:
+        if known_uid is None or sender == self.me:
             raise WrongCluster(
-                f"{sender[:64]!r} is not a peer of {self.me}: its members are {', '.join(self.uids)}"
+                f"{sender[:64]!r} is not a peer of {self.me}: the members are {', '.join(self.uids)}"
             )
-        if known != envelope.from_uid:
+        if known_uid != header.from_uid:
             raise WrongCluster(
-                f"{sender} has data directory {envelope.from_uid}, but had {known or 'none'} before: a node that lost its "
-                "disk is a new node, which must not vote under the old name. Start it with an empty data directory, and: "
-                f"kvctl node replace {sender}"
+                f"{sender} has data directory {header.from_uid}, but had {known_uid or 'none'} before. "
+                "A node that lost its disk must not vote under its old identity. "
+                f"Start it with an empty data directory, then run: kvctl node replace {sender}"
             )
-        if not envelope.history:
-            raise WrongCluster(
-                f"{sender[:64]} does not say which founding of {self.cluster_id} it belongs to"
-            )
+        if not header.history:
+            raise WrongCluster(f"{sender[:64]} did not state its generation of cluster {self.cluster_id}")

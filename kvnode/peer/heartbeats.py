@@ -1,8 +1,11 @@
-"""Heartbeats to all peers, for all shards at once: liveness, commit indexes, read-index rounds, check-quorum.
+"""Exchanges heartbeats with all peers, on behalf of all shards at once.
 
-At most one heartbeat to a peer is unanswered. A round is a number: every heartbeat sent after the round started carries it,
-or a later one, and a strong read is released when a majority has answered its round. A round that is wanted while every
-peer is busy starts with the first heartbeat that can leave: so rounds batch by themselves under load.
+Heartbeats feed the failure detector, carry commit indexes, and serve ReadIndex and check-quorum.
+
+At most one heartbeat per peer is in flight. ReadIndex rounds are numbered: every heartbeat that is sent after
+a round has started carries that number or a higher one, and a strong read is released when a majority has
+acknowledged its round. If a round is requested while every peer has a heartbeat in flight, it starts with the
+next heartbeat that can be sent. Reads therefore share rounds under load.
 """
 
 from __future__ import annotations
@@ -29,117 +32,128 @@ from kvnode.types import NodeName, Seconds, Shard
 logger = structlog.get_logger(__name__)
 
 HEARTBEAT_TIMEOUT: Final[Seconds] = 1.0
-"""After this a heartbeat's connection is given up; less than a leader may go without a majority's answers."""
-REFUSAL_SAID_AFTER: Final[Seconds] = 1.0
+"""The time after which a heartbeat's connection is replaced. It is below the check-quorum timeout."""
+REJECTION_LOG_DELAY: Final[Seconds] = 1.0
 HEARD_WAIT_MAX: Seconds = 0.5
-"""How long a node waits for its peers to hear that it is there, or that it goes."""
+"""The longest wait for peers to acknowledge that this node has started or is stopping."""
 STAMP_BITS: Final = 44
-"""Of a heartbeat's stamp, for milliseconds; above them the node's incarnation, modulo `LIVES`: after a reboot the monotonic
-clock begins anew, and a peer still echoes the last stamp of the life before."""
+"""The number of low bits of a heartbeat's stamp that hold monotonic milliseconds.
+
+The high bits hold the incarnation modulo `INCARNATION_MODULUS`. The monotonic clock restarts after a reboot,
+while a peer may still echo a stamp of the previous incarnation.
+"""
 LIVES: Final = 1 << 20
 
 
 class Heartbeats:
-    """Sends to every peer each interval, and at once when a round is wanted; answers the peers' heartbeats."""
+    """Sends heartbeats every interval and whenever a read needs a round, and responds to those of peers."""
 
     def __init__(
         self,
         driver: Driver,
         replicas: dict[Shard, Replica],
         peers: Mapping[NodeName, str],
-        envelopes: PeerHeaders,
+        headers: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
         interval: Seconds,
         progress: Callable[[], failure_detection_pb2.Progress],
         own_state: Callable[[], message_pb2.NodeState],
-        on_news: Callable[[], None],
-        marks: Sequence[int],
+        on_liveness_change: Callable[[], None],
+        boot_ids: Sequence[int],
         on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None],
         on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None],
     ) -> None:
-        """`marks` of this node's latest starts: see `runtime.incarnations`."""
+        """Create the sender. `boot_ids` identify this node's latest starts (see `runtime.incarnations`)."""
         self._driver = driver
         self._replicas = replicas
-        self._envelopes = envelopes
+        self._envelopes = headers
         self._transport = transport
         self._detector = detector
         self._interval = interval
         self._progress = progress
         self._own_state = own_state
-        self._on_news = on_news
+        self._on_liveness_change = on_liveness_change
         self._loop = driver.loop
-        self._marks = marks
+        self._boot_ids = boot_ids
         self._introduced: dict[NodeName, None] = {}
-        """Peers that have taken this start of the node for what it is."""
-        self._known: dict[NodeName, None] = {}
-        """Those who ever have."""
+        """The peers that have accepted this incarnation, and have not rejected a heartbeat since."""
+        self._ever_introduced: dict[NodeName, None] = {}
+        """The peers that have ever accepted this incarnation."""
         self._introduction_stamps: dict[NodeName, int] = {}
-        """The stamp of the last answer in which this start introduced itself to each peer."""
+        """The stamp of the last response in which this incarnation introduced itself to each peer."""
         self._on_space_report = on_space_report
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
-        """When each peer hears the next heartbeat at the latest; None: the last one is unanswered."""
+        """The timer for each peer's next heartbeat, or None while one is in flight."""
         self._sent_round = dict.fromkeys(peers, 0)
         self._echoes: dict[NodeName, int] = {}
-        """The stamp of each peer's last answer, to be sent back to it."""
-        self._unheard: dict[NodeName, None] = {}
-        """Peers that refused a connection, or closed it, since they last answered."""
-        self._back: dict[NodeName, None] = {}
-        """Those of them that have been heard since: they live, whatever the connection's last attempt said."""
-        self._refusals: dict[NodeName, tuple[str, Seconds]] = {}
-        """Why the last heartbeats to a peer were refused, by it or by us, and since when."""
-        self._refusals_said: dict[NodeName, str] = {}
+        """The stamp of each peer's last response, which the next heartbeat echoes."""
+        self._disconnected: dict[NodeName, None] = {}
+        """The peers that have refused or closed a connection since their last response."""
+        self._seen_alive: dict[NodeName, None] = {}
+        """The disconnected peers that have since sent a heartbeat, and so are known to be alive."""
+        self._rejections: dict[NodeName, tuple[str, Seconds]] = {}
+        """The error with which either side rejects a peer's heartbeats, and when it first occurred."""
+        self._logged_rejections: dict[NodeName, str] = {}
         self._reached: dict[NodeName, None] = {}
-        """Peers whose last heartbeat was answered; the others are tried once an interval, rounds or not."""
+        """The peers that responded to the last heartbeat. The others get only one per interval."""
         self._leaving = False
-        self._to_hear: dict[NodeName, None] = {}
-        """Peers that have not heard this node's greeting yet, or its goodbye."""
-        self._all_heard = asyncio.Event()
+        self._unannounced: dict[NodeName, None] = {}
+        """The peers that have not yet acknowledged that this node has started or is stopping."""
+        self._all_announced = asyncio.Event()
         self._stopped = False
         self._on_response = on_response
-        """Receives each answer before it confirms a read, so that newer access rules in it apply to that read."""
+        """Receives each response before it confirms a read, so that newer access rules apply to the read."""
 
     def start(self) -> None:
-        """Begins to beat: greets every peer."""
-        self._want_heard(self._due)
+        """Send the first heartbeat to every peer."""
+        self._announce_to(self._due)
         for peer in self._due:
-            self._beat(peer)
+            self._send_heartbeat(peer)
 
     def set_peers(self, peers: Iterable[NodeName]) -> None:
-        """The cluster's members have changed: greets who is new, and forgets who is gone."""
-        now = dict.fromkeys(peers)
-        for peer in [peer for peer in self._due if peer not in now]:
+        """Start to send heartbeats to new members, and forget removed ones."""
+        members = dict.fromkeys(peers)
+        for peer in [peer for peer in self._due if peer not in members]:
             timer = self._due.pop(peer)
             if timer is not None:
                 timer.cancel()
-            self._note_heard(peer)
-            for known in (
+            self._mark_announced(peer)
+            for table in (
                 self._sent_round,
                 self._echoes,
-                self._unheard,
-                self._back,
-                self._refusals,
+                self._disconnected,
+                self._seen_alive,
+                self._rejections,
                 self._reached,
             ):
-                known.pop(peer, None)
-            for table in (self._introduced, self._known, self._introduction_stamps, self._refusals_said):
                 table.pop(peer, None)
-        for peer in [peer for peer in now if peer not in self._due]:
+            for table in (
+                self._introduced,
+                self._ever_introduced,
+                self._introduction_stamps,
+                self._logged_rejections,
+            ):
+                table.pop(peer, None)
+        for peer in [peer for peer in members if peer not in self._due]:
             self._due[peer] = None
             self._sent_round[peer] = 0
             if not self._stopped:
-                self._beat(peer)
+                self._send_heartbeat(peer)
 
     def is_introduced_to(self, voters: Configuration) -> bool:
-        """Whether this start of the node is known to a majority of them, itself included: before that it must promise nothing,
-        for it may have forgotten an older promise (`runtime.incarnations`)."""
-        # (Once is enough: a peer that has forgotten it, since it crashed just then, is told again.)
-        return voters.has_won(dict.fromkeys((*self._known, self._envelopes.me), True))
+        """Return True if a majority of `voters`, counting this node, has accepted this incarnation.
+
+        Until then the node must not vote, because it may be running on a stale data directory that lacks an
+        earlier vote (see `runtime.incarnations`).
+        """
+        # One acceptance is enough. If a peer crashes and forgets it, this node introduces itself again.
+        return voters.has_won(dict.fromkeys((*self._ever_introduced, self._envelopes.me), True))
 
     def stop(self) -> None:
-        """Sends nothing more."""
+        """Stop sending heartbeats."""
         self._stopped = True
         for timer in self._due.values():
             if timer is not None:
@@ -147,55 +161,58 @@ class Heartbeats:
 
     @property
     def refusing(self) -> Collection[NodeName]:
-        """Peers that refuse to talk to this node, or the other way round: one of the two has an old map."""
-        return self._refusals.keys()
+        """The peers whose heartbeats are rejected by either side, as when one has an old cluster map."""
+        return self._rejections.keys()
 
     def is_rejected(self) -> bool:
-        """Whether peers refuse to talk to this node and none does talk: it lost its disk, or is configured for another cluster.
+        """Return True if at least one peer rejects this node and no peer accepts it.
 
-        What it accepted then could never reach anybody.
+        The node has then probably lost its disk or is configured for another cluster. A write that it
+        accepted could never be replicated.
         """
-        return bool(self._refusals) and not self._reached
+        return bool(self._rejections) and not self._reached
 
     def want_round(self) -> None:
-        """Strong reads wait: the next `pump` starts a round, or the first heartbeat that can leave."""
+        """Request a ReadIndex round. It starts at the next `pump`, or as soon as a heartbeat can be sent."""
         self._round_wanted = True
 
     def pump(self) -> None:
-        """Starts the round that is wanted, if there is a peer to begin it with."""
+        """Start the requested round if a reachable peer has no heartbeat in flight."""
         if self._round_wanted and any(
             timer is not None and peer in self._reached for peer, timer in self._due.items()
         ):
             self._start_round()
 
     def say_goodbye(self) -> None:
-        """This node stops: recorded here, and told to every peer with the next heartbeat, which leaves at once."""
+        """Record that this node is stopping, and send the peers a heartbeat that reports it."""
         self._detector.set_own_state(message_pb2.NODE_STATE_INACTIVE, self._loop.time())
-        self._on_news()
+        self._on_liveness_change()
         self._leaving = True
         serving = (message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING)
-        self._want_heard([peer for peer in self._due if self._detector.state(peer) in serving])
-        if self._to_hear:
+        self._announce_to([peer for peer in self._due if self._detector.state(peer) in serving])
+        if self._unannounced:
             self.want_round()
             self.pump()
 
     def wait_heard(self, until: Seconds) -> Coroutine[Any, Any, None]:
-        """Waits until the peers that can be reached have heard the greeting, or the goodbye, a little while: they would take
-        this node for dead, or not know yet that it catches up."""
-        return wait_for_event(self._all_heard, min(until, self._loop.time() + HEARD_WAIT_MAX))
+        """Wait briefly until the reachable peers have acknowledged this node's start or shutdown.
 
-    def _want_heard(self, peers: Iterable[NodeName]) -> None:
-        self._to_hear = dict.fromkeys(peers)
-        self._all_heard.clear()
-        self._note_heard("")
+        Otherwise they would consider the node failed, or would not know yet that it is catching up.
+        """
+        return wait_for_event(self._all_announced, min(until, self._loop.time() + HEARD_WAIT_MAX))
 
-    def _note_heard(self, peer: NodeName) -> None:
-        self._to_hear.pop(peer, None)
-        if not self._to_hear:
-            self._all_heard.set()
+    def _announce_to(self, peers: Iterable[NodeName]) -> None:
+        self._unannounced = dict.fromkeys(peers)
+        self._all_announced.clear()
+        self._mark_announced("")
+
+    def _mark_announced(self, peer: NodeName) -> None:
+        self._unannounced.pop(peer, None)
+        if not self._unannounced:
+            self._all_announced.set()
 
     def _start_round(self) -> None:
-        """Every peer that has answered its last heartbeat gets one of the new round; the others follow when they have."""
+        """Start a round. A peer with a heartbeat in flight is included as soon as it has responded."""
         self._round_wanted = False
         self._round += 1
         for replica in self._replicas.values():
@@ -203,10 +220,10 @@ class Heartbeats:
                 leader.on_round_started(replica.raft, self._round)
         for peer, timer in self._due.items():
             if timer is not None and peer in self._reached:
-                self._beat(peer)
+                self._send_heartbeat(peer)
 
-    def _beat(self, peer: NodeName) -> None:
-        """Sends a heartbeat; the next one is due an interval later."""
+    def _send_heartbeat(self, peer: NodeName) -> None:
+        """Send a heartbeat to the peer. The next one is scheduled when this one completes."""
         timer = self._due[peer]
         self._due[peer] = None
         if timer is not None:
@@ -227,59 +244,63 @@ class Heartbeats:
         )
         self._detector.reachability.fill_request(peer, request)
         if peer not in self._introduced:
-            request.lives.extend(self._marks)
-        answered = partial(self._driver.run, self._on_answer, peer, request.state, now)
-        self._transport.post(peer, request, HEARTBEAT_TIMEOUT, answered)
+            request.lives.extend(self._boot_ids)
+        callback = partial(self._driver.run, self._on_answer, peer, request.state, now)
+        self._transport.post(peer, request, HEARTBEAT_TIMEOUT, callback)
 
-    def _on_answer(self, peer: NodeName, told: message_pb2.NodeState, sent_at: Seconds, answer: Any) -> None:
-        """The last heartbeat to the peer, sent at `sent_at`, is over; `told`: this node's state as it said."""
-        if not self._stopped and not isinstance(answer, Exception):
-            self._on_response(peer, answer)
+    def _on_answer(
+        self, peer: NodeName, sent_state: message_pb2.NodeState, sent_at: Seconds, outcome: Any
+    ) -> None:
+        """Handle a heartbeat's response or error. `sent_state` is the state that the heartbeat reported."""
+        if not self._stopped and not isinstance(outcome, Exception):
+            self._on_response(peer, outcome)
         if self._stopped or peer not in self._due:
             return
-        if isinstance(answer, Exception):
+        if isinstance(outcome, Exception):
             self._detector.reachability.on_failure(peer, sent_at)
-            self._on_silence(peer, answer)
+            self._on_failure(peer, outcome)
         else:
-            self._detector.reachability.on_response(peer, answer, sent_at)
-            self._on_heard(peer, told, sent_at, answer)
+            self._detector.reachability.on_response(peer, outcome, sent_at)
+            self._on_success(peer, sent_state, sent_at, outcome)
         self._due[peer] = self._loop.call_at(sent_at + self._interval, self._driver.run, self._on_due, peer)
         if peer in self._reached:
             if self._round_wanted:
                 self._start_round()
             elif self._sent_round[peer] < self._round:
-                self._beat(peer)
+                self._send_heartbeat(peer)
 
     def _on_due(self, peer: NodeName) -> None:
         if self._round_wanted:
             self._start_round()
         if self._due[peer] is not None:
-            self._beat(peer)
+            self._send_heartbeat(peer)
 
-    def _on_silence(self, peer: NodeName, error: Exception) -> None:
+    def _on_failure(self, peer: NodeName, error: Exception) -> None:
         self._reached.pop(peer, None)
-        self._note_heard(peer)
+        self._mark_announced(peer)
         if isinstance(error, NotAMember):
-            return  # It has an empty data directory: that says nothing about this node.
+            return  # The peer has an empty data directory, which does not mean that it rejects this node.
         if not isinstance(error, PeerUnreachable):
-            self._on_refused(peer, error)
-        elif error.lost or (error.refused and not (error.repeated and peer in self._back)):
-            self._unheard[peer] = None
+            self._on_rejected(peer, error)
+        elif error.lost or (error.refused and not (error.repeated and peer in self._seen_alive)):
+            self._disconnected[peer] = None
             self._detector.on_connection_lost(peer, self._loop.time(), refused=error.refused)
-            self._on_news()
+            self._on_liveness_change()
 
-    def _on_heard(
+    def _on_success(
         self,
         peer: NodeName,
-        told: message_pb2.NodeState,
+        sent_state: message_pb2.NodeState,
         sent_at: Seconds,
         response: failure_detection_pb2.HeartbeatResponse,
     ) -> None:
-        self._reached[peer] = self._introduced[peer] = self._known[peer] = None
-        if not self._leaving or told == message_pb2.NODE_STATE_INACTIVE:
-            self._note_heard(peer)
-        for known in (self._refusals, self._refusals_said, self._unheard, self._back):
-            known.pop(peer, None)
+        self._reached[peer] = None
+        self._introduced[peer] = None
+        self._ever_introduced[peer] = None
+        if not self._leaving or sent_state == message_pb2.NODE_STATE_INACTIVE:
+            self._mark_announced(peer)
+        for table in (self._rejections, self._logged_rejections, self._disconnected, self._seen_alive):
+            table.pop(peer, None)
         heard_at = self._loop.time()
         self._echoes[peer] = response.stamp
         self._detector.on_heard(
@@ -291,24 +312,30 @@ class Heartbeats:
                 replica.raft.on_lead_ack(peer, ack, response.round, sent_at, heard_at)
                 self._driver.wake(ack.shard)
 
-    def _on_refused(self, peer: NodeName, error: Exception) -> None:
-        """One of us will not talk to the other: said once, since it is asked again every interval, and not at once, since a new
-        member, or a new start of an old one, is not known everywhere in the same moment."""
+    def _on_rejected(self, peer: NodeName, error: Exception) -> None:
+        """Record that a heartbeat was rejected by either side, and log the error if it persists.
+
+        The error is logged only once, because it repeats every interval. It is logged after a delay, because
+        nodes do not all learn of a new member or incarnation at the same moment.
+        """
         self._introduced.pop(peer, None)
         if isinstance(error, OldCopy) and error.metadata.get("node") == self._envelopes.me:
             raise error
-        why = str(error)
+        reason = str(error)
         now = self._loop.time()
-        if peer not in self._refusals or self._refusals[peer][0] != why:
-            self._refusals[peer] = why, now
-        elif now >= self._refusals[peer][1] + REFUSAL_SAID_AFTER and self._refusals_said.get(peer) != why:
-            self._refusals_said[peer] = why
-            logger.error("heartbeat refused", peer=peer, error=why)
+        if peer not in self._rejections or self._rejections[peer][0] != reason:
+            self._rejections[peer] = reason, now
+        elif (
+            now >= self._rejections[peer][1] + REJECTION_LOG_DELAY
+            and self._logged_rejections.get(peer) != reason
+        ):
+            self._logged_rejections[peer] = reason
+            logger.error("heartbeat rejected", peer=peer, error=reason)
 
     def on_heartbeat(
         self, request: failure_detection_pb2.HeartbeatRequest
     ) -> failure_detection_pb2.HeartbeatResponse:
-        """A peer's heartbeat: its shards' followers here listen, and it is told whether they follow."""
+        """Pass a peer's heartbeat to the local followers of its shards, and return their responses."""
         now = self._loop.time()
         sender = request.message.from_node
         self._detector.on_heard(
@@ -316,24 +343,24 @@ class Heartbeats:
         )
         if request.progress.HasField("space"):
             self._on_space_report(sender, request.progress.space)
-        if sender in self._unheard:
-            self._back[sender] = None
+        if sender in self._disconnected:
+            self._seen_alive[sender] = None
         response = failure_detection_pb2.HeartbeatResponse(
             round=request.round, stamp=self._stamp(now), progress=self._progress(), state=self._own_state()
         )
         self._detector.reachability.on_request(request, response, now)
         if sender not in self._introduced:
-            response.lives.extend(self._marks)
-            # A peer echoes only an answer that it has accepted. Without this, a node could never vote for a peer that it
-            # cannot call.
+            response.lives.extend(self._boot_ids)
+            # A peer echoes only a response that it has accepted. Without this rule, a node could never vote
+            # for a peer that it cannot call.
             if request.echo == self._introduction_stamps.get(sender):
-                self._known[sender] = None
+                self._ever_introduced[sender] = None
             self._introduction_stamps[sender] = response.stamp
         if 0 < request.message.map_epoch < self._envelopes.map.epoch:
             response.map.CopyFrom(self._envelopes.map)
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
-            heard_after = None  # A time to come was given out by nobody.
+            heard_after = None  # This node cannot have issued a stamp from the future.
         for lead in request.leads[:]:
             replica = self._replicas.get(lead.shard)
             if replica is not None:
@@ -346,7 +373,7 @@ class Heartbeats:
         return self._envelopes.incarnation % LIVES << STAMP_BITS | int(now * 1000) % (1 << STAMP_BITS)
 
     def _time_of(self, echo: int) -> Seconds | None:
-        """The local time of a stamp that this life of the node gave out; None for another life's: its clock was another."""
+        """Return the local time of a stamp, or None if it is from another incarnation's clock."""
         if echo >> STAMP_BITS != self._envelopes.incarnation % LIVES:
             return None
         return echo % (1 << STAMP_BITS) / 1000

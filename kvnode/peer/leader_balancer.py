@@ -31,7 +31,7 @@ class LeaderBalancer(Subsystem):
         """Start the leadership transfers that are due."""
         now = self.driver.time()
         self.transfer.leave_if_unreachable()
-        # A node that receives a shard is busy. Clients would wait for it as a leader, but not as a follower.
+        # A node that receives a shard is busy. It would delay clients as a leader, but not as a follower.
         busy = receivers(self.cluster_map())
         for shard, replica in self.driver.replicas.items():
             if not replica.is_leader:

@@ -1,14 +1,16 @@
-"""Gives leaderships away: all of them when the node stops, and when its disk is full or a majority cannot call it.
+"""Transfers this node's leaderships when it stops, its disk is full, or a majority cannot call it.
 
-Owns the order in which a node leaves its cluster, and to whom a leadership is offered. Never decides who leads: Raft does, and
-refuses what is not safe. How a node leaves, all within `LEAVE_MAX`:
+This module only chooses successors and the order of steps. Raft decides who leads, and rejects an unsafe
+transfer. A stopping node drains within `DRAIN_TIMEOUT`, in this order:
 
-1. While a peer catches up, this node stays and serves as ever: of three replicas the two that are left need a complete log
-   each, or nothing is committed until the other one has caught up. So nodes can be restarted one right after the other.
-2. It campaigns no more, and says goodbye: nobody takes its silence for a failure, or looks for it.
-3. It offers what it leads to the healthy follower that is closest behind, again and with more patience, until it leads nothing.
-   For each attempt writes wait, a moment each time; in between they go on.
-4. It waits to hear from its successors what became of the writes that wait here, and who leads, so that it can answer.
+1. It keeps serving while a peer catches up. Of three replicas, both remaining ones need a complete log, or
+   nothing commits until the lagging one has caught up. This lets an operator restart nodes back to back.
+2. It stops campaigning and announces its shutdown, so that peers neither mistake its silence for a failure
+   nor probe it.
+3. It offers each leadership to the most up-to-date healthy follower, and retries with a doubled timeout until
+   it leads nothing. Writes pause briefly during each attempt and resume between attempts.
+4. It waits to learn who the new leaders are and what became of its pending proposals, so that it can respond
+   to its clients.
 """
 
 from __future__ import annotations
@@ -32,18 +34,18 @@ logger = structlog.get_logger(__name__)
 
 LEAVE_MAX: Seconds = 2.0
 CATCH_UP_WAIT_MAX: Seconds = 1.0
-"""How much of that a node stays for peers that catch up; the rest is for its leaderships."""
+"""The part of `DRAIN_TIMEOUT` in which a node waits for peers to catch up. The rest is for transfers."""
 SUCCESSOR_WAIT_MAX: Seconds = 0.5
-"""How long a node that stops waits to hear from those who lead its shards now: who they are, and what they committed."""
-LOOK_INTERVAL: Seconds = 0.02
-"""Between two looks at what nobody tells: the states of peers; and before an offer that was refused is repeated."""
+"""The longest wait to learn who the new leaders are and what they have committed."""
+POLL_INTERVAL: Seconds = 0.02
+"""The interval for polling the peers' states, and for repeating a rejected transfer."""
 
 ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
 class LeadershipTransfer:
-    """Of one node."""
+    """Chooses successors for this node's leaderships and starts the transfers."""
 
     def __init__(
         self,
@@ -58,15 +60,26 @@ class LeadershipTransfer:
         self._heartbeats = heartbeats
         self._loop = driver.loop
         self._offered: dict[Shard, NodeName] = {}
-        """To whom each leadership was offered the last time."""
+        """The successor that was last chosen for each shard."""
 
-    # ---- one leadership ---------------------------------------------------------------------------------------------
+    # ---- one shard -----------------------------------------------------------------------------------------
 
     def offer(
         self, replica: Replica, within: Seconds | None = None, among: Collection[NodeName] | None = None
     ) -> bool:
-        """Begins to give a leadership to the healthy follower that is closest behind; rather to one that serves already, and,
-        where two are close, to another than last time. `among` limits the choice. False: there is none."""
+        """Start to transfer a shard's leadership to the most up-to-date healthy follower.
+
+        ACTIVE followers are preferred to RECOVERING ones. If a follower other than the last choice is caught
+        up, that follower is preferred.
+
+        Args:
+            replica: The leader.
+            within: The timeout of the transfer in seconds, or None for Raft's default.
+            among: The only followers to consider, or None for all.
+
+        Returns:
+            True if a transfer was started.
+        """
         raft = replica.raft
         healthy = [
             peer
@@ -77,11 +90,13 @@ class LeadershipTransfer:
             [peer for peer in healthy if self._detector.state(peer) == state]
             for state in (ACTIVE, RECOVERING)
         ]
-        able = ranked[0] or ranked[1]
+        candidates = ranked[0] or ranked[1]
         others = [
-            peer for peer in able if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)
+            peer
+            for peer in candidates
+            if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)
         ]
-        successor = leader.most_advanced_follower(raft, others or able)
+        successor = leader.most_advanced_follower(raft, others or candidates)
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
             return False
         self._offered[replica.shard] = successor
@@ -89,21 +104,26 @@ class LeadershipTransfer:
         return True
 
     def others_are_a_majority(self, replica: Replica) -> bool:
-        """Whether a successor could commit without this node, whose disk is full. If not, it could not even commit the first
-        entry of its term, and strong reads, which this leader still serves, would end. (A node with a full disk is not ACTIVE.)
+        """Return True if a successor could commit without this node, whose disk is full.
+
+        Otherwise the successor could not even commit the first entry of its term, and the strong reads that
+        this leader still serves would stop. Peers with a full disk are not ACTIVE, so they do not count.
         """
         detector = self._detector
-        well = [
+        active = [
             peer
             for peer in replica.raft.progress
             if detector.healthy(peer) and detector.state(peer) == ACTIVE
         ]
-        return len(well) > len(replica.raft.voters) // 2
+        return len(active) > len(replica.raft.voters) // 2
 
-    # ---- all of them ------------------------------------------------------------------------------------------------
+    # ---- all shards ----------------------------------------------------------------------------------------
 
     def leave_if_unreachable(self) -> None:
-        """Hand over each shard whose majority cannot call this node, and hold back its campaigns. Call this every second."""
+        """Transfer each shard whose majority cannot call this node, and delay its campaigns.
+
+        Call this every second.
+        """
         reachability = self._detector.reachability
         shards = []
         for shard, replica in self._replicas.items():
@@ -117,7 +137,8 @@ class LeadershipTransfer:
                     )
         if shards and not reachability.avoids_leading:
             logger.error(
-                "a majority cannot call this node, so it avoids leading: check its firewall, port mapping and node.advertise",
+                "a majority cannot call this node, so it avoids leading: "
+                "check its firewall, port mapping and node.advertise",
                 address=reachability.address,
                 peers=[name for name, link in reachability.links.items() if link.callable_instead],
                 shards=shards,
@@ -126,19 +147,23 @@ class LeadershipTransfer:
             logger.info("this node no longer avoids leading", address=reachability.address)
         reachability.avoids_leading = bool(shards)
 
-    async def leave(self, on_goodbye: Callable[[], None]) -> None:
-        """Leaves, in the order above. `on_goodbye`: from then on the node calls itself INACTIVE."""
+    async def leave(self, on_stopping: Callable[[], None]) -> None:
+        """Prepare the node to stop, in the order that the module's docstring describes.
+
+        `on_stopping` is called at the moment from which the node must report itself as INACTIVE.
+        """
         began = self._loop.time()
         until = began + LEAVE_MAX
         await self._wait_for_peers(began + CATCH_UP_WAIT_MAX)
-        on_goodbye()
+        on_stopping()
         for shard, replica in self._replicas.items():
             replica.raft.on_leaving(self._loop.time())
             self._driver.wake(shard)
         self._heartbeats.say_goodbye()
-        await self._give_all_away(until)
-        # Requests that came meanwhile wait to hear who leads now, and writes of the time before for their fate: both come from
-        # the successors, who cannot reach this node once its server stops. Without that they would hang for the whole grace.
+        await self._transfer_all(until)
+        # New requests are waiting to learn the leader, and earlier proposals are waiting for their outcome.
+        # Only the successors know either, and they cannot reach this node once its server has stopped.
+        # Without this wait, those requests would hang for the whole grace period.
         successor_until = min(until, self._loop.time() + SUCCESSOR_WAIT_MAX)
         await self._wait_while(
             lambda replica: not replica.raft.leader or bool(replica.waiting), successor_until
@@ -148,15 +173,18 @@ class LeadershipTransfer:
             shard for shard, replica in self._replicas.items() if replica.is_leader and replica.raft.progress
         ]
         if led:
-            logger.warning("stops as a leader: nobody took over, so writes wait for an election", shards=led)
+            logger.warning(
+                "stopping as leader because no follower took over; writes must wait for an election",
+                shards=led,
+            )
 
     async def _wait_for_peers(self, until: Seconds) -> None:
-        told: list[NodeName] = []
-        while (behind := self._catching_up()) and self._loop.time() < until:
-            if behind != told:
-                told = behind
-                logger.info("stays until its peers have caught up", peers=behind)
-            await asyncio.sleep(LOOK_INTERVAL)
+        logged: list[NodeName] = []
+        while (lagging := self._catching_up()) and self._loop.time() < until:
+            if lagging != logged:
+                logged = lagging
+                logger.info("delaying shutdown until peers have caught up", peers=lagging)
+            await asyncio.sleep(POLL_INTERVAL)
 
     def _catching_up(self) -> list[NodeName]:
         replicas = self._replicas.values()
@@ -169,7 +197,7 @@ class LeadershipTransfer:
             if self._detector.state(peer) == RECOVERING and self._detector.healthy(peer)
         ]
 
-    async def _give_all_away(self, until: Seconds) -> None:
+    async def _transfer_all(self, until: Seconds) -> None:
         within: Seconds | None = None
         while self._loop.time() < until:
             led = [replica for replica in self._replicas.values() if replica.is_leader]
@@ -178,16 +206,18 @@ class LeadershipTransfer:
             ]
             if not offered:
                 return
-            refused_at = self._loop.time() + LOOK_INTERVAL
+            retry_at = self._loop.time() + POLL_INTERVAL
             await self._wait_while(
                 lambda replica: replica.is_leader and replica.raft.transfer is not None, until
             )
             within = 2 * (within or offered[0].raft.settings.transfer_within)
-            await asyncio.sleep(max(0.0, min(refused_at, until) - self._loop.time()))
+            await asyncio.sleep(max(0.0, min(retry_at, until) - self._loop.time()))
 
-    async def _wait_while(self, holds: Callable[[Replica], bool], until: Seconds) -> None:
-        """Waits until no replica's leadership is so any more, or the time has come."""
-        while self._loop.time() < until and (waited_for := [r for r in self._replicas.values() if holds(r)]):
+    async def _wait_while(self, predicate: Callable[[Replica], bool], until: Seconds) -> None:
+        """Wait until `predicate` is false for every replica, or until the deadline."""
+        while self._loop.time() < until and (
+            waited_for := [r for r in self._replicas.values() if predicate(r)]
+        ):
             shards = [replica.waits for replica in waited_for]
             await wait_for_change(
                 self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change

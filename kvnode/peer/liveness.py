@@ -1,6 +1,6 @@
-"""Who is alive: runs the failure detector and gossip, and has every change of a node's state, and who leads, recorded.
+"""Runs the failure detector and gossip, and records changes of node state and leadership in the event log.
 
-What it finds out chooses routes and lets followers campaign early; no guarantee rests on it.
+The results are used to choose routes and to start elections early. No guarantee depends on their accuracy.
 """
 
 from __future__ import annotations
@@ -36,42 +36,42 @@ GOSSIP_TIMEOUT: Seconds = 1.0
 
 
 class Liveness(Subsystem):
-    """The detector and gossip of one node, with their record."""
+    """Drives a node's failure detector and gossip, and carries out the actions that they request."""
 
     def __init__(
         self,
         driver: Driver,
         replicas: Mapping[Shard, Replica],
-        envelopes: PeerHeaders,
+        headers: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
         gossip: Gossip,
         probe_timeout: Seconds,
-        history: ClusterEventLog,
+        event_log: ClusterEventLog,
         on_leadership: Callable[[Shard, Leadership], None],
     ) -> None:
         self._driver = driver
         self._replicas = replicas
-        self._envelopes = envelopes
+        self._headers = headers
         self._transport = transport
         self.detector = detector
         self.gossip = gossip
-        self.history = history
+        self.history = event_log
         self._probe_timeout = probe_timeout
         self._tasks = BackgroundTasks(driver.loop)
         self._on_leadership = on_leadership
 
     def on_cluster_map(self, cluster_map: ClusterMap) -> None:
         """Monitor new members and forget removed ones."""
-        peers = peers_in(cluster_map, self._envelopes.me)
+        peers = peers_in(cluster_map, self._headers.me)
         self.detector.set_peers(list(peers))
         self.gossip.set_peers(list(peers))
 
     async def stop(self) -> None:
-        """Ends all tasks."""
+        """Cancel the probes and gossip exchanges in flight."""
         await self._tasks.stop()
 
-    # ---- failure detection ------------------------------------------------------------------------------------------
+    # ---- failure detection ---------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Advance the failure detector and gossip. Lost connections and probe results also call this."""
@@ -82,7 +82,7 @@ class Liveness(Subsystem):
             self._tasks.start(self._probe(helper, target), f"probe {target} through {helper}")
         for change in actions.suspicions:
             if change.suspected:
-                self.gossip.report_suspicion(change.node, self._envelopes.me)
+                self.gossip.report_suspicion(change.node, self._headers.me)
         for transition in actions.transitions:
             self._record(transition)
             if transition.to_state == FAILED:
@@ -93,7 +93,7 @@ class Liveness(Subsystem):
             if leaderships := replica.raft.out_leaderships:
                 for leadership in leaderships:
                     self.history.on_leadership(shard, leadership)
-                    if leadership.leader == self._envelopes.me:
+                    if leadership.leader == self._headers.me:
                         self._on_leadership(shard, leadership)
                 leaderships.clear()
         for peer, request in self.gossip.step(now).exchange:
@@ -111,22 +111,22 @@ class Liveness(Subsystem):
     async def on_probe(
         self, request: failure_detection_pb2.ProbeRequest
     ) -> failure_detection_pb2.ProbeResponse:
-        """A peer asks whether a third node lives; or, as that node, whether this one does."""
-        me = self._envelopes.me
+        """Probe the target on behalf of a peer, or respond directly if this node is the target."""
+        me = self._headers.me
         if request.target in ("", me):
-            return failure_detection_pb2.ProbeResponse(alive=True, incarnation=self._envelopes.incarnation)
-        if request.target not in self._envelopes.uids:
+            return failure_detection_pb2.ProbeResponse(alive=True, incarnation=self._headers.incarnation)
+        if request.target not in self._headers.uids:
             return failure_detection_pb2.ProbeResponse(alive=False)
-        asked = failure_detection_pb2.ProbeRequest(target=request.target)
+        probe = failure_detection_pb2.ProbeRequest(target=request.target)
         try:
-            answer = await self._transport.call(request.target, asked, self._probe_timeout)
+            response = await self._transport.call(request.target, probe, self._probe_timeout)
         except (PeerUnreachable, KvnodeError):
             return failure_detection_pb2.ProbeResponse(alive=False)
-        return failure_detection_pb2.ProbeResponse(alive=answer.alive, incarnation=answer.incarnation)
+        return failure_detection_pb2.ProbeResponse(alive=response.alive, incarnation=response.incarnation)
 
     def failed_nodes(self) -> list[NodeName]:
-        """Who is FAILED, as this node sees it."""
-        return [name for name in self._envelopes.uids if self.detector.state(name) == FAILED]
+        """Return the members that this node considers FAILED."""
+        return [name for name in self._headers.uids if self.detector.state(name) == FAILED]
 
     def _record(self, transition: Transition) -> None:
         self.history.on_transition(transition)
@@ -138,7 +138,7 @@ class Liveness(Subsystem):
             why=transition.why,
         )
 
-    # ---- gossip -----------------------------------------------------------------------------------------------------
+    # ---- gossip --------------------------------------------------------------------------------------------
 
     async def _gossip_with(self, peer: NodeName, request: Any) -> None:
         try:

@@ -1,4 +1,4 @@
-"""Everything that leaves for peers, by peer."""
+"""Routes the shards' outgoing messages to the client of each peer."""
 
 from __future__ import annotations
 
@@ -14,69 +14,70 @@ from kvnode.types import NodeName, Shard
 
 
 class PeerOutbox:
-    """Hands what the shards want sent to the links; see `driver.Outbox`."""
+    """The implementation of `driver.Outbox`. It drops messages for nodes that are not members."""
 
     def __init__(
         self,
-        make_link: Callable[[NodeName], PeerClient],
+        make_client: Callable[[NodeName], PeerClient],
         peers: Iterable[NodeName],
         heartbeats: Heartbeats,
         snapshots: Snapshots,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self._make_link = make_link
+        self._make_client = make_client
         self._heartbeats = heartbeats
         self._snapshots = snapshots
-        self._links = {name: make_link(name) for name in peers}
-        self._ending = BackgroundTasks(loop)
+        self._links = {name: make_client(name) for name in peers}
+        self._stopping = BackgroundTasks(loop)
         self._started = False
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
-        """The cluster's members have changed."""
+        """Create clients for new members, and stop those of removed members."""
         for name in [name for name in self._links if name not in peers]:
-            self._ending.start(self._links.pop(name).stop(), f"end the link to {name}")
+            self._stopping.start(self._links.pop(name).stop(), f"stop the client for {name}")
         for name in peers:
             if name not in self._links:
-                link = self._links[name] = self._make_link(name)
+                client = self._make_client(name)
+                self._links[name] = client
                 if self._started:
-                    link.start()
+                    client.start()
 
     def start(self) -> None:
-        """Begins to send."""
+        """Start all clients."""
         self._started = True
-        for link in self._links.values():
-            link.start()
+        for client in self._links.values():
+            client.start()
 
     def stop(self) -> asyncio.Future[Any]:
-        """Ends all sending."""
-        return asyncio.gather(*[link.stop() for link in self._links.values()], self._ending.finish())
+        """Stop all clients, and return a future that completes when they have stopped."""
+        return asyncio.gather(*[client.stop() for client in self._links.values()], self._stopping.finish())
 
     def send(self, shard: Shard, to: NodeName, message: object) -> None:
-        """A vote request, or the word to campaign."""
+        """Send a `RequestVoteRequest` or a `TimeoutNowRequest`."""
         if to in self._links:
             self._links[to].send(shard, message)
 
     def want_append(self, shard: Shard, to: NodeName) -> None:
-        """The shard has entries for the peer."""
+        """Note that the shard has an append for the peer. The next `pump` sends it."""
         if to in self._links:
             self._links[to].appends.want(shard)
 
     def pump(self) -> None:
-        """Everything wanted so far may leave."""
+        """Send the heartbeat round and the appends that have been requested."""
         self._heartbeats.pump()
-        for link in self._links.values():
-            link.appends.pump()
+        for client in self._links.values():
+            client.appends.pump()
 
     def want_snapshot(self, shard: Shard, to: NodeName) -> None:
-        """The peer needs the shard's snapshot."""
+        """Start to send the peer a snapshot of the shard."""
         if to in self._links:
             self._links[to].want_snapshot(shard, self._snapshots.send)
 
     def want_eventual(self, at_once: bool) -> None:
-        """Eventual writes wait to be passed on."""
-        for link in self._links.values():
-            link.want_eventual(at_once)
+        """Schedule the replication of eventual writes to all peers."""
+        for client in self._links.values():
+            client.want_eventual(at_once)
 
     def want_round(self) -> None:
-        """Strong reads wait for a heartbeat round."""
+        """Request a heartbeat round for waiting strong reads."""
         self._heartbeats.want_round()

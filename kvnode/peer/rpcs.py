@@ -1,7 +1,7 @@
-"""The RPCs between nodes, in one table that is read from their services' descriptors.
+"""The table of RPCs between nodes, built from the protobuf service descriptors.
 
-Who serves, calls, seals or forwards a request looks here. A new RPC needs its proto, a handler (`peer.handler`) and a check
-(`api.validation.peer`), and nothing else.
+Servers, clients, headers and forwarding all use this table. A new RPC needs only its proto definition, a
+handler in `peer.handler` and a validator in `api.validation.peer`.
 """
 
 from __future__ import annotations
@@ -43,22 +43,22 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
     "KV": DATA,
     **dict.fromkeys(("Probe", "ReadIndex", "TransactionStatus"), CONTROL),
 }
-"""What the messages of a service are about, and of those methods that are about something else."""
+"""The message type of each service, and of the methods whose type differs from their service's."""
 
 
 class Rpc(NamedTuple):
-    """One method of a service."""
+    """A method of a gRPC service."""
 
     service: str
     name: str
     request: type[Message]
     response: type[Message]
     shape: str
-    """As grpc calls it: "unary_unary", "stream_unary" or "stream_stream"."""
+    """The kind of call in gRPC's terms, such as "unary_unary", "stream_unary" or "stream_stream"."""
     type: message_pb2.MessageType
 
     def on(self, channel: Any) -> Any:
-        """What calls it, on a channel with grpc.aio's interface."""
+        """Return the callable for this RPC on a channel that has the interface of `grpc.aio`."""
         return getattr(channel, self.shape)(
             f"/{self.service}/{self.name}",
             request_serializer=self.request.SerializeToString,
@@ -66,7 +66,7 @@ class Rpc(NamedTuple):
         )
 
     def handler(self, behavior: Any) -> grpc.RpcMethodHandler[Any, Any]:
-        """What serves it, by a coroutine function or an asynchronous generator."""
+        """Return a method handler that serves this RPC with a coroutine function or an async generator."""
         make = getattr(grpc, f"{self.shape}_rpc_method_handler")
         handler: grpc.RpcMethodHandler[Any, Any] = make(
             behavior, self.request.FromString, self.response.SerializeToString
@@ -74,7 +74,7 @@ class Rpc(NamedTuple):
         return handler
 
 
-def _read(files: Iterable[ModuleType]) -> dict[type, Rpc]:
+def _build_table(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     table: dict[type, Rpc] = {}
     for service in (service for file in files for service in file.DESCRIPTOR.services_by_name.values()):
         for method in service.methods:
@@ -89,7 +89,7 @@ def _read(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     return table
 
 
-PEER_RPCS = _read(
+PEER_RPCS = _build_table(
     (
         failure_detection_pb2,
         gossip_pb2,
@@ -100,6 +100,6 @@ PEER_RPCS = _read(
         cuts_pb2,
     )
 )
-"""Of the peer protocols, by the type of the request."""
-FORWARDED_RPCS = _read((kv_pb2,))
-"""Clients' requests, which a node may pass on."""
+"""The RPCs of the peer protocols, by request type."""
+FORWARDED_RPCS = _build_table((kv_pb2,))
+"""The client RPCs that a node may forward, by request type."""

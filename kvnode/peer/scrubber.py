@@ -1,8 +1,9 @@
-"""Finds damaged rows before a request does, and has their shard replaced by a snapshot of another replica.
+"""Finds corrupt rows in the background, and repairs their shard with a snapshot from another replica.
 
-The replica's log is whole, so it goes on voting and acknowledging, and no majority is at stake. It only applies nothing while
-the snapshot comes, which would else be behind it. A leader hands over first. Where there is no other voter the shard's other
-rows are served, and an entry that needs the damaged one ends the node.
+The replica's log is intact, so it keeps voting and acknowledging appends, and the shard's majority is not at
+risk. It only stops applying entries during the transfer, because the snapshot would otherwise be older than
+its state. A leader first transfers its leadership. If the shard has no other voter, its remaining rows are
+still served, and an entry that needs the corrupt row stops the node.
 """
 
 from __future__ import annotations
@@ -32,13 +33,16 @@ SCRUB_PAUSE: Seconds = 600.0
 SCRUB_SLICE_BYTES = 32 * 1024
 PAUSE_MIN: Seconds = 0.25
 PAUSE_MAX: Seconds = 60.0
-"""Between two attempts, doubling: all replicas may be damaged."""
+"""The bounds of the exponential backoff between repair attempts. All replicas may be corrupt."""
 REPAIR_TIMEOUT: Seconds = 3_600.0
-ALONE = "no other replica can repair it: restore a backup, or keep all other keys by `kvnode salvage` (docs/backup.md)"
+NO_REPLICA_ADVICE = (
+    "no other replica can repair it: restore a backup, or save the remaining keys with `kvnode salvage` "
+    "(docs/backup.md)"
+)
 
 
 class Scrubber(Subsystem):
-    """Verifies the store's checksums in the background, and repairs damaged shards from their leaders."""
+    """Verifies the store's checksums in the background, and repairs corrupt shards from their leaders."""
 
     def __init__(
         self,
@@ -65,21 +69,22 @@ class Scrubber(Subsystem):
         self._snapshots = snapshots
         self._transfer = transfer
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
-        self._under_way: dict[Shard, None] = {}
+        self._repairing: dict[Shard, None] = {}
         self._scrub_at = driver.time() + FIRST_SCRUB_AFTER
-        self.repaired = self.scrubbed_bytes = 0
+        self.repaired = 0
+        self.scrubbed_bytes = 0
 
     async def stop(self) -> None:
-        """Ends all tasks."""
+        """Cancel the scrub and all repairs."""
         await self._tasks.stop()
 
     @property
     def damaged(self) -> list[Shard]:
-        """Of the shards that are held here."""
+        """The corrupt shards that have a replica on this node."""
         return [shard for shard in sorted(self._store.damaged) if shard in self._replicas]
 
     def tick(self) -> None:
-        """Begins what is due. Raises `Corrupt` where a shard can never go on."""
+        """Start the scrub and the repairs that are due. Raise `Corrupt` if a shard can never continue."""
         if self._loop.time() >= self._scrub_at and self._bytes_per_s:
             self._scrub_at = float("inf")
             self._tasks.start(self._scrub(), "scrub")
@@ -87,17 +92,18 @@ class Scrubber(Subsystem):
             replica = self._replicas.get(shard)
             if replica is None:
                 logger.error(
-                    "a stored row of no shard is damaged: check the disk, and replace this node", why=why
+                    "a stored row that belongs to no shard is corrupt: check the disk and replace this node",
+                    why=why,
                 )
                 self._store.damaged.pop(shard, None)
-            elif replica.machine.torn_by is not None and _is_alone(replica):
-                raise Corrupt(f"shard {shard}: {why}, and {ALONE}")
-            elif replica.machine.torn_by is not None and replica.takes_proposals and shard in self._under_way:
+            elif replica.machine.torn_by is not None and _is_sole_voter(replica):
+                raise Corrupt(f"shard {shard}: {why}, and {NO_REPLICA_ADVICE}")
+            elif replica.machine.torn_by is not None and replica.takes_proposals and shard in self._repairing:
                 self._transfer.offer(replica)
-            elif shard not in self._under_way:
-                cure = ALONE if _is_alone(replica) else "it is repaired from another replica"
-                logger.error(f"a stored row is damaged: check the disk; {cure}", shard=shard, why=why)
-                self._under_way[shard] = None
+            elif shard not in self._repairing:
+                advice = NO_REPLICA_ADVICE if _is_sole_voter(replica) else "repairing it from another replica"
+                logger.error(f"a stored row is corrupt: check the disk; {advice}", shard=shard, why=why)
+                self._repairing[shard] = None
                 self._tasks.start(self._repair(replica), f"repair shard {shard}")
 
     async def _scrub(self) -> None:
@@ -112,7 +118,7 @@ class Scrubber(Subsystem):
 
     async def _repair(self, replica: Replica) -> None:
         shard = replica.shard
-        pause = PAUSE_MIN
+        backoff = PAUSE_MIN
         while self._replicas.get(shard) is replica:
             if replica.is_leader:
                 self._transfer.offer(replica)
@@ -122,35 +128,36 @@ class Scrubber(Subsystem):
                 self.repaired += 1
                 logger.info("repaired from another replica", shard=shard)
                 break
-            if pause == PAUSE_MAX and not _is_alone(replica):
+            if backoff == PAUSE_MAX and not _is_sole_voter(replica):
                 logger.error(
-                    f"not repaired for a minute or more. If all its replicas are damaged, {ALONE}",
+                    "the shard is still corrupt after a minute or more. "
+                    f"If all its replicas are corrupt, {NO_REPLICA_ADVICE}",
                     shard=shard,
                 )
-            await asyncio.sleep(pause)
-            pause = min(PAUSE_MAX, 2 * pause)
-        del self._under_way[shard]
+            await asyncio.sleep(backoff)
+            backoff = min(PAUSE_MAX, 2 * backoff)
+        del self._repairing[shard]
 
     async def _fetch(self, replica: Replica) -> None:
         leader = replica.raft.leader
         request = replication_pb2.RepairRequest(shard=replica.shard)
-        asking = self._loop.create_task(self._transport.call(leader, request, REPAIR_TIMEOUT))
+        call = self._loop.create_task(self._transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
         replica.on_damaged()
         try:
-            while not asking.done() and replica.raft.leader == leader:
-                await asyncio.wait((asking,), timeout=PAUSE_MIN)
-            if asking.done():
-                asking.result()
+            while not call.done() and replica.raft.leader == leader:
+                await asyncio.wait((call,), timeout=PAUSE_MIN)
+            if call.done():
+                call.result()
         except (PeerUnreachable, KvnodeError) as error:
-            logger.warning("not repaired yet", shard=replica.shard, error=str(error))
+            logger.warning("repair failed; retrying", shard=replica.shard, error=str(error))
         finally:
-            asking.cancel()
+            call.cancel()
             replica.awaits_repair = False
             self._driver.wake(replica.shard)
 
     async def on_repair(self, request: replication_pb2.RepairRequest) -> replication_pb2.RepairResponse:
-        """Sends a snapshot that is not behind what the follower has applied."""
+        """Send a corrupt follower a snapshot that includes everything that the follower has applied."""
         shard = request.shard
         to = request.message.from_node
         replica = self._replicas.get(shard)
@@ -161,7 +168,7 @@ class Scrubber(Subsystem):
             or shard in self._store.damaged
         ):
             raise NotLeader(
-                f"shard {shard}: {self._me} does not lead {to}, or is damaged itself",
+                f"shard {shard}: {self._me} cannot repair {to}: it is not its leader, or is corrupt too",
                 shard=shard,
                 leader="",
             )
@@ -174,5 +181,5 @@ class Scrubber(Subsystem):
         return replication_pb2.RepairResponse()
 
 
-def _is_alone(replica: Replica) -> bool:
+def _is_sole_voter(replica: Replica) -> bool:
     return list(replica.raft.voters) == [replica.me.node]

@@ -1,12 +1,14 @@
-"""Snapshots between nodes: a shard's flushed rows, for a follower whose next entry is cut (Ongaro 2014, chapter 5).
+"""Sends and installs shard snapshots, for followers that need entries which the leader has discarded.
 
-The sender reads one consistent view of the store; the receiver gathers the parts in a staging file and then replaces the
-shard's rows in one synced transaction, keeping its own held eventual writes. A crash leaves the old state or the new one.
+See Ongaro 2014, chapter 5. The sender reads the shard's flushed rows from one consistent view of the store.
+The receiver collects the chunks in a staging file, then replaces the shard's rows in one synced transaction
+and keeps its own pending eventual writes. A crash leaves either the old state or the new one.
 
-Only a few are sent at once. Invariant: a FAILED peer keeps no other waiting, which may be the one that a majority lacks.
+Only a few snapshots are sent at once. Invariant: a FAILED peer never keeps another peer waiting, because a
+majority may depend on that other peer.
 
-They give way to callers, but for one that follows another without an entry between: the log has outrun the first, and would
-outrun each of the same pace.
+Snapshots are paced so that client requests take priority. The exception is a snapshot that follows another
+with no entry in between: the log outran the first one, and would outrun every further one at the same pace.
 """
 
 from __future__ import annotations
@@ -44,22 +46,23 @@ from kvnode.types import Index, NodeName, Seconds, Shard, Term
 logger = structlog.get_logger(__name__)
 
 STALLED_AFTER: Seconds = 30.0
-"""A peer that takes no part of a snapshot for so long gets it anew. (One that dies is noticed by its connection.)"""
+"""The time without progress after which a transfer is aborted. A dead peer's connection fails sooner."""
 LOOK_INTERVAL: Seconds = 0.5
 INSTALL_TIMEOUT: Seconds = 600.0
-"""From the last part until everything is installed."""
+"""The timeout from the last chunk to the end of the installation."""
 SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
-"""However large the shard is: what goes on is not given up."""
+"""The timeout of a whole transfer. It is long enough for a shard of any size."""
 ABANDONED_AFTER: Seconds = 5.0
-"""A node that is short of space discards a snapshot that got no part for this long, if another one waits."""
+"""A node that is short of space discards a snapshot that is idle for this long, if another one waits."""
 NO_ROOM_ADVICE = (
-    "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if its disk holds "
-    "the data and one more copy of a shard. Deleting keys frees nothing on this node; it only makes the snapshot smaller"
+    "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if "
+    "its disk has room for the data and one more copy of a shard. Deleting keys frees nothing on this node; "
+    "it only makes the snapshot smaller"
 )
 
 
 class Snapshots:
-    """Sends and installs."""
+    """Sends snapshots to followers, and installs those that leaders send to this node."""
 
     def __init__(
         self,
@@ -71,7 +74,7 @@ class Snapshots:
         flusher: Flusher,
         store_worker: Worker,
         transport: Transport,
-        background: Pacer,
+        pacer: Pacer,
         has_failed: Callable[[NodeName], bool],
         space: Space,
         tracer: BackgroundTracer,
@@ -85,45 +88,52 @@ class Snapshots:
         self._flusher = flusher
         self._store_worker = store_worker
         self._transport = transport
-        self._background = background
+        self._pacer = pacer
         self._has_failed = has_failed
-        self.sent = self.not_sent = self.installed = self.not_installed = 0
-        """Snapshots since the start: brought to a peer, or not; taken from a leader, or refused."""
+        # The numbers of snapshots since the node started, by outcome.
+        self.sent = 0
+        self.not_sent = 0
+        self.installed = 0
+        self.not_installed = 0
         self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
-        self._last_part_at: dict[Shard, Seconds] = {}
-        """The time of the last part of each snapshot that is being received."""
+        self._last_chunk_at: dict[Shard, Seconds] = {}
+        """The arrival time of the latest chunk of each incoming snapshot."""
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
         self._wanted = 0
-        """Those that are being sent, or wait for their turn."""
-        self._told: dict[tuple[NodeName, Shard], str] = {}
-        """Why the last snapshot for a peer was not delivered."""
-        self._brought: dict[tuple[NodeName, Shard], Index] = {}
-        self._taken: dict[Shard, Index] = {}
-        """Where the last ones ended."""
+        """The number of snapshots that are being sent or are waiting to be sent."""
+        self._logged_errors: dict[tuple[NodeName, Shard], str] = {}
+        """The last delivery error that was logged for each peer and shard."""
+        self._delivered_index: dict[tuple[NodeName, Shard], Index] = {}
+        self._installed_index: dict[Shard, Index] = {}
+        """The last index of the previous snapshot that was delivered, or installed."""
         self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
         self._tracer = tracer
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the snapshots that were sent to removed members."""
-        self._told = {key: why for key, why in self._told.items() if key[0] in peers}
-        self._brought = {key: index for key, index in self._brought.items() if key[0] in peers}
+        self._logged_errors = {key: error for key, error in self._logged_errors.items() if key[0] in peers}
+        self._delivered_index = {
+            key: index for key, index in self._delivered_index.items() if key[0] in peers
+        }
 
     async def send(self, to: NodeName, shard: Shard) -> None:
-        """Brings a peer the shard as the last flush left it."""
+        """Send the peer a snapshot of the shard as of the last flush."""
         self._wanted += 1
         try:
             async with self._sending:
-                if (
-                    replica := self._replicas.get(shard)
-                ) is not None:  # This node may have given it up meanwhile.
+                replica = self._replicas.get(shard)
+                if replica is not None:  # The replica may have been removed during the wait.
                     await self._send(to, replica)
         finally:
             self._wanted -= 1
 
-    def _give_way(self, to: NodeName) -> None:
-        """Raises `PeerUnreachable`; only where others wait: a peer that has merely paused need not get hours' work anew."""
+    def _abort_if_blocking_others(self, to: NodeName) -> None:
+        """Raise `PeerUnreachable` if the peer has failed and other snapshots are waiting.
+
+        If none is waiting, the transfer continues: a peer that only paused should not lose hours of work.
+        """
         if self._wanted > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self._has_failed(to):
-            raise PeerUnreachable(f"{to} has failed, and other snapshots wait for their turn")
+            raise PeerUnreachable(f"{to} has failed, and other snapshots are waiting to be sent")
 
     async def _send(self, to: NodeName, replica: Replica) -> None:
         if not replica.is_leader:
@@ -134,12 +144,12 @@ class Snapshots:
         success = False
         began = self._driver.loop.time()
         progress = replica.raft.progress.get(to)
-        is_urgent = progress is not None and progress.match == self._brought.get((to, shard))
+        is_urgent = progress is not None and progress.match == self._delivered_index.get((to, shard))
         try:
-            self._give_way(to)
+            self._abort_if_blocking_others(to)
             with ExitStack() as stack:
                 async with self._flusher.lock:
-                    # No flush runs: the rows and the position they stand for are of one transaction.
+                    # The lock excludes flushes, so the rows and their log position are from one transaction.
                     rows = stack.enter_context(self._store.snapshot(shard))
                     header = StateMachine.position(self._store.get(shard, META))
                 index = header.index
@@ -147,15 +157,17 @@ class Snapshots:
                 requests = self._requests(replica, term, header, rows)
                 response = await self._deliver(to, requests, is_urgent=is_urgent)
             if success := response.success:
-                self._brought[to, shard] = index
+                self._delivered_index[to, shard] = index
             self.sent += success
             self.not_sent += not success
-            self._told.pop((to, shard), None)
+            self._logged_errors.pop((to, shard), None)
             logger.info("snapshot sent", shard=shard, to=to, index=index, success=success)
         except (PeerUnreachable, KvnodeError) as error:
             self.not_sent += 1
-            if self._told.get((to, shard)) != str(error):  # It is tried again and again.
-                self._told[to, shard] = str(error)
+            if self._logged_errors.get((to, shard)) != str(
+                error
+            ):  # Retries repeat the error, so log it only once.
+                self._logged_errors[to, shard] = str(error)
                 logger.warning("snapshot not delivered", shard=shard, to=to, index=index, error=str(error))
         finally:
             self._tracer.on_snapshot_sent(shard, to, index, success, self._driver.loop.time() - began)
@@ -170,17 +182,18 @@ class Snapshots:
         *,
         is_urgent: bool = False,
     ) -> replication_pb2.InstallSnapshotResponse:
-        """Raises `PeerUnreachable` once the peer takes nothing any more."""
+        """Stream the chunks and return the response. Raise `PeerUnreachable` if the transfer stalls."""
         now = self._driver.loop.time
-        taken_at = now()
-        patience = STALLED_AFTER
+        progress_at = now()
+        timeout = STALLED_AFTER
 
         async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
-            nonlocal taken_at, patience
-            with suppress(DamagedRow):  # It ends before its last part, and changes nothing.
-                async for request in self._background.on_loop(requests, is_urgent=is_urgent):
-                    taken_at = now()
-                    patience = INSTALL_TIMEOUT if request.done else STALLED_AFTER
+            nonlocal progress_at, timeout
+            # The stream then ends before its last chunk, so the peer installs nothing.
+            with suppress(DamagedRow):
+                async for request in self._pacer.on_loop(requests, is_urgent=is_urgent):
+                    progress_at = now()
+                    timeout = INSTALL_TIMEOUT if request.done else STALLED_AFTER
                     yield request
 
         sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
@@ -189,97 +202,101 @@ class Snapshots:
                 await asyncio.wait((sending,), timeout=LOOK_INTERVAL)
                 if sending.done():
                     return sending.result()
-                self._give_way(to)
-                if now() - taken_at >= patience:
-                    raise PeerUnreachable(f"{to} has taken nothing of a snapshot for {patience:g} s")
+                self._abort_if_blocking_others(to)
+                if now() - progress_at >= timeout:
+                    raise PeerUnreachable(f"the snapshot transfer to {to} made no progress for {timeout:g} s")
         finally:
             sending.cancel()
-            del sending  # (Its error knows this frame.)
+            del sending  # Break the reference cycle from the task's exception to this frame.
 
     def _requests(
         self, replica: Replica, term: Term, header: Position, rows: Iterable[tuple[bytes, bytes]]
     ) -> Iterator[replication_pb2.InstallSnapshotRequest]:
-        """The parts, all of one term: a leader that is deposed on the way must not speak in its successor's name."""
+        """Yield the chunks while the replica leads in `term`, so a deposed leader never uses a later term."""
         shared = (row for row in rows if not row[0].startswith(LOCAL))
         offset = 0
-        waiting = None
+        previous = None
         for data in encode_chunks(shared, limits.SNAPSHOT_CHUNK_SIZE_BYTES):
             if not (replica.is_leader and replica.raft.term == term):
                 return
-            if waiting is not None:
-                yield waiting
-            waiting = _request(replica.shard, term, header, offset, data)
+            if previous is not None:
+                yield previous
+            previous = _request(replica.shard, term, header, offset, data)
             offset += len(data)
-        last = waiting if waiting is not None else _request(replica.shard, term, header, 0, b"")
+        last = previous if previous is not None else _request(replica.shard, term, header, 0, b"")
         last.done = True
         yield last
 
     async def on_part(
         self, request: replication_pb2.InstallSnapshotRequest
     ) -> replication_pb2.InstallSnapshotResponse | None:
-        """A part arrives. The last one, or a refusal, is answered."""
+        """Receive a chunk. Return a response if the transfer is over, or None if more chunks are needed."""
         replica = self._replicas.get(request.shard)
         sender = request.message.from_node
         now = self._driver.loop.time()
         if replica is None or not replica.raft.on_snapshot_offered(sender, request.term, now):
-            return self._answer(request, replica, success=False)
+            return self._response(request, replica, success=False)
         self._driver.wake(request.shard)
         if not self._needs(replica, request.last_index):
-            return self._answer(request, replica, success=True)
+            return self._response(request, replica, success=True)
         if replica.installing or self._installs.closed:
-            return self._answer(request, replica, success=False)
+            return self._response(request, replica, success=False)
         transfer = (sender, request.term, request.last_index)
-        known = self._staging.get(request.shard)
-        if known is None or known[0] != transfer or request.offset == 0:
-            if request.offset or not await self._take_turn(request.shard):
-                return self._answer(request, replica, success=False)
-            # (Its files are touched by the store's thread alone.)
+        staged = self._staging.get(request.shard)
+        if staged is None or staged[0] != transfer or request.offset == 0:
+            if request.offset or not await self._admit(request.shard):
+                return self._response(request, replica, success=False)
+            # Only the store thread touches the staging files.
             staging = await self._store_worker.submit(Staging, self._disk, request.shard, ignore_quota=True)
-            known = self._staging[request.shard] = (transfer, staging)
+            staged = (transfer, staging)
+            self._staging[request.shard] = staged
         try:
             self._space.check_snapshot(replica, sender, request.offset + len(request.data))
-            await self._store_worker.submit(known[1].append, request.offset, request.data, request.crc32c)
-            if self._staging.get(request.shard) is not known:
-                return self._answer(request, replica, success=False)
-            self._last_part_at[request.shard] = self._driver.loop.time()
+            await self._store_worker.submit(staged[1].append, request.offset, request.data, request.crc32c)
+            if self._staging.get(request.shard) is not staged:
+                return self._response(request, replica, success=False)
+            self._last_chunk_at[request.shard] = self._driver.loop.time()
             if not request.done:
                 return None
             if self._installs.closed:
-                return self._answer(request, replica, success=False)
-            await asyncio.shield(self._start_install(replica, known[1], request))
+                return self._response(request, replica, success=False)
+            await asyncio.shield(self._start_install(replica, staged[1], request))
         except (Corrupt, ValueError, OutOfSpace) as error:
             self.not_installed += 1
             reason = f"{error}. {NO_ROOM_ADVICE}" if isinstance(error, OutOfSpace) else str(error)
-            logger.warning("snapshot refused", shard=request.shard, sender=sender, error=reason)
-            self._forget(request.shard)
+            logger.warning("snapshot rejected", shard=request.shard, sender=sender, error=reason)
+            self._pop_staging(request.shard)
             if isinstance(error, OutOfSpace):
                 self._space.on_snapshot_refused(replica, sender)
-                await self._store_worker.submit(known[1].discard)
-            return self._answer(request, replica, success=False)
-        return self._answer(request, replica, success=True)
+                await self._store_worker.submit(staged[1].discard)
+            return self._response(request, replica, success=False)
+        return self._response(request, replica, success=True)
 
-    async def _take_turn(self, shard: Shard) -> bool:
-        """Return True if a snapshot of the shard may begin. Where space is short, two at once could both fail forever."""
+    async def _admit(self, shard: Shard) -> bool:
+        """Return True if a snapshot of the shard may start to arrive.
+
+        When space is short, only one is staged at a time, because two at once could both fail forever.
+        """
         now = self._driver.loop.time()
         others = (
-            [other for other in self._last_part_at if other != shard]
+            [other for other in self._last_chunk_at if other != shard]
             if self._space.is_short_for_snapshots
             else []
         )
         for other in others:
             is_installing = other in self._replicas and self._replicas[other].installing
-            if is_installing or now < self._last_part_at[other] + ABANDONED_AFTER:
+            if is_installing or now < self._last_chunk_at[other] + ABANDONED_AFTER:
                 return False
-        self._last_part_at[shard] = now
-        abandoned = [staging for other in others if (staging := self._forget(other)) is not None]
+        self._last_chunk_at[shard] = now
+        abandoned = [staging for other in others if (staging := self._pop_staging(other)) is not None]
         for discarded in [self._store_worker.submit(staging.discard) for staging in abandoned]:
             await discarded
         return True
 
-    def _forget(self, shard: Shard) -> Staging | None:
-        self._last_part_at.pop(shard, None)
-        known = self._staging.pop(shard, None)
-        return known[1] if known else None
+    def _pop_staging(self, shard: Shard) -> Staging | None:
+        self._last_chunk_at.pop(shard, None)
+        staged = self._staging.pop(shard, None)
+        return staged[1] if staged else None
 
     def _needs(self, replica: Replica, index: Index) -> bool:
         return index > replica.applied or (index == replica.applied and replica.shard in self._store.damaged)
@@ -287,8 +304,10 @@ class Snapshots:
     def _start_install(
         self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
     ) -> asyncio.Task[None]:
-        """An installation ends once it has begun, whoever still waits for its answer: between the store's transaction and
-        the state machine's reload nothing may come."""
+        """Start the installation in its own task, so that it completes even if the RPC is cancelled.
+
+        Nothing may come between the store's transaction and the reload of the state machine.
+        """
         replica.installing = True
         task = self._installs.start(
             self._install(replica, staging, request), f"install shard {replica.shard}"
@@ -301,7 +320,7 @@ class Snapshots:
             self._driver.fatal(error)
 
     async def stop(self) -> None:
-        """Begins no installation any more, and waits for those that have begun."""
+        """Reject new installations, and wait for those in progress."""
         await self._installs.finish()
 
     async def _install(
@@ -312,34 +331,36 @@ class Snapshots:
         try:
             async with self._flusher.lock:
                 if self._replicas.get(shard) is not replica:
-                    raise ValueError("the shard has moved away meanwhile")
+                    raise ValueError("the replica was removed from this node during the transfer")
                 if not self._needs(replica, request.last_index):
                     return
-                # (Refused rows are found before the transaction ends: the old state stays.)
+                # An invalid row raises before the transaction commits, so the old state is kept.
                 rows = checked(staging.finish(), Position(request.last_index, request.last_term))
-                is_urgent = replica.applied == self._taken.get(shard)
-                rows = self._background.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
+                is_urgent = replica.applied == self._installed_index.get(shard)
+                rows = self._pacer.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
                 await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
                 await self._store_worker.submit(staging.discard)
                 self._flusher.replaced[shard] = request.last_index
             if not replica.log_continues(request.last_index, request.last_term):
-                # Before any entry behind the snapshot: a restart must not take the log's older entries for its past.
-                # The lock is free meanwhile, because on a full disk the mark waits for a flush to cut the log.
+                # The marker must be durable before any entry after the snapshot. Otherwise a restart would
+                # mistake the log's older entries for the snapshot's history. The lock is not held here,
+                # because on a full disk the marker waits for a flush to truncate the WAL.
                 await self._driver.write_snapshot_mark(shard, request.last_index, request.last_term)
             self.installed += 1
-            self._taken[shard] = request.last_index
+            self._installed_index[shard] = request.last_index
             self._tables[shard].reset()
             replica.on_snapshot_installed(request.last_index, request.last_term)
             self._flusher.replaced.pop(shard)
-            sender, seconds = request.message.from_node, self._driver.loop.time() - began
+            sender = request.message.from_node
+            seconds = self._driver.loop.time() - began
             self._tracer.on_snapshot_installed(shard, sender, request.last_index, seconds)
             logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False
-            self._forget(shard)
+            self._pop_staging(shard)
             self._driver.wake(shard)
 
-    def _answer(
+    def _response(
         self, request: replication_pb2.InstallSnapshotRequest, replica: Replica | None, success: bool
     ) -> replication_pb2.InstallSnapshotResponse:
         return replication_pb2.InstallSnapshotResponse(

@@ -1,8 +1,8 @@
-"""How nodes reach each other, as a port: gRPC implements it in `grpc_transport`, the simulator in its own network.
+"""The interface through which nodes call each other, and a wrapper that adds and checks message headers.
 
-A call carries one protocol message with its envelope and brings back the answer. Heartbeats and appends to one peer arrive
-in the order of the calls unless lost; nothing else is promised. An answer that does not come is `PeerUnreachable`, which
-says nothing about whether the peer acted.
+`grpc_transport` implements the interface for real nodes, and the simulator has its own implementation.
+Heartbeats and appends to one peer arrive in the order in which they were sent, unless they are lost. There is
+no other ordering guarantee. `PeerUnreachable` does not reveal whether the peer acted on the request.
 """
 
 from __future__ import annotations
@@ -23,12 +23,17 @@ READ_RESPONSES = (
     two_phase_commit_pb2.CollectResponse,
     cuts_pb2.ReadCutResponse,
 )
-"""The peers' answers from which a node serves a client's read."""
+"""The peer responses from which a node serves a client's read."""
 
 
 class PeerUnreachable(Exception):
-    """No answer from a peer. `refused`: nobody listens there; `lost`: an open connection was closed by the other side;
-    `repeated`: nobody tried just now, it is why the last attempt failed."""
+    """No response was received from a peer.
+
+    Attributes:
+        refused: The peer is not listening, is not a member, or rejected this node's credentials.
+        lost: The peer closed an open connection.
+        repeated: No connection was attempted. The error repeats the result of the previous attempt.
+    """
 
     def __init__(self, message: str, refused: bool = False, lost: bool = False) -> None:
         super().__init__(message)
@@ -38,153 +43,159 @@ class PeerUnreachable(Exception):
 
 
 Answered = Callable[[Any], None]
-"""Gets the answer to a request, or the exception that there is instead: `PeerUnreachable`, or a `KvnodeError`."""
+"""A callback that receives a response, a `PeerUnreachable` or a `KvnodeError`."""
 
 
 class Transport(Protocol):
-    """Calls to peers, by name."""
+    """Sends requests to peers, which are addressed by name."""
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
-        """A heartbeat or an append: as `call`, but nobody waits. `answered` may be called before this returns."""
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+        """Send a heartbeat or an append without waiting. `callback` may run before this method returns."""
         ...
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
-        """One request, one answer. Raises `PeerUnreachable`, or `KvnodeError` when the peer refused."""
+        """Send a request and return the response. Raise `PeerUnreachable` or the peer's `KvnodeError`."""
         ...
 
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
-        """Sends a snapshot in parts. Raises as `call`."""
+        """Stream a snapshot's chunks and return the response. Raise the same errors as `call`."""
         ...
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """Passes a client's `KV` request on. Raises `PeerUnreachable`, or the `KvnodeError` that the node answered."""
+        """Forward a client's `KV` request and return the response. Raise the same errors as `call`."""
         ...
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
-        """A call of `KV.Watch`, on a connection of its own. Raises `KvError` for who is no member."""
+        """Open a `KV.Watch` stream on its own connection. Raise `KvError` if `to` is not a member."""
         ...
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
-        """The other members, and where they are: "host:port"."""
+        """Set the other members and their addresses, each as "host:port"."""
         ...
 
     async def close(self) -> None:
-        """Ends every connection."""
+        """Close all connections."""
         ...
 
 
 class PostsByCall:
-    """`Transport.post` for transports that have nothing quicker than `call`: a task for each request."""
+    """A base class that implements `Transport.post` by running `call` in a task."""
 
     def __init__(self) -> None:
         self._posted: dict[asyncio.Task[None], None] = {}
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
-        """See `Transport.call`."""
+        """Send a request and return the response. Subclasses must implement this."""
         raise NotImplementedError
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
-        """See `Transport.set_peers`: names are enough here."""
+        """Do nothing, because these transports need no addresses."""
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
-        """See `Transport.post`."""
-        task = asyncio.get_running_loop().create_task(self._post(to, request, timeout, answered))
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+        """Run `call` in a new task, and pass its result or exception to `callback`."""
+        task = asyncio.get_running_loop().create_task(self._post(to, request, timeout, callback))
         self._posted[task] = None
         task.add_done_callback(self._posted.pop)
 
-    async def _post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
+    async def _post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
         try:
-            answer = await self.call(to, request, timeout)
+            outcome = await self.call(to, request, timeout)
         except Exception as error:
-            answer = error
-        answered(answer)
+            outcome = error
+        callback(outcome)
 
 
 class CheckedTransport:
-    """A transport that seals requests, and checks answers as requests are on arrival: a node that came back without its disk
-    under its old name must not be counted in a quorum, whoever asked first; and what no correct peer answers is refused."""
+    """A transport wrapper that adds headers to requests, and checks responses as strictly as requests.
+
+    A node that returns under its old name without its disk must not count towards a quorum, no matter which
+    side made the call. A response that no correct peer would send is rejected too.
+    """
 
     def __init__(
         self,
         transport: Transport,
-        envelopes: PeerHeaders,
-        check_answer: Callable[[Any], None],
+        headers: PeerHeaders,
+        check_response: Callable[[Any], None],
         fetch_map: Callable[[NodeName, int], Awaitable[None]],
     ) -> None:
         self._transport = transport
-        self._envelopes = envelopes
-        self._check_answer = check_answer
+        self._headers = headers
+        self._check_response = check_response
         self._fetch_map = fetch_map
         """Fetches and adopts a peer's cluster map of at least the given epoch."""
         self.guessed: Collection[NodeName] = ()
-        """Peers that are being looked for at an address from the configuration file. Clients' requests have no envelope, so
-        they must not go there: the address may belong to another cluster by now."""
+        """The peers that are being tried at an address from the configuration file.
 
-    def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
-        """See `Transport.post`."""
+        Client requests have no header, so they must not be sent there: the address may now belong to another
+        cluster.
+        """
+
+    def post(self, to: NodeName, request: Any, timeout: Seconds, callback: Answered) -> None:
+        """Post a request with its header. `callback` receives an error if the response is invalid."""
         self._transport.post(
-            to, self._envelopes.seal(to, request), timeout, lambda answer: answered(self._checked(answer))
+            to, self._headers.seal(to, request), timeout, lambda outcome: callback(self._checked(outcome))
         )
 
-    def _checked(self, answer: Any) -> Any:
-        if isinstance(answer, Exception):
-            return answer
+    def _checked(self, outcome: Any) -> Any:
+        if isinstance(outcome, Exception):
+            return outcome
         try:
-            self._envelopes.check(answer)
-            self._check_answer(answer)
+            self._headers.check(outcome)
+            self._check_response(outcome)
         except KvnodeError as error:
             return error
-        return answer
+        return outcome
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
-        """See `Transport.call`."""
+        """Send a request with its header, and return the checked response."""
         until = asyncio.get_running_loop().time() + timeout
-        response = await self._transport.call(to, self._envelopes.seal(to, request), timeout)
-        self._envelopes.check(response)
-        self._check_answer(response)
-        if type(response) in READ_RESPONSES and response.message.map_epoch > self._envelopes.map.epoch:
-            # Invariant 27: the read is authorized by rules that are at least as new as those of the peer.
+        response = await self._transport.call(to, self._headers.seal(to, request), timeout)
+        self._headers.check(response)
+        self._check_response(response)
+        if type(response) in READ_RESPONSES and response.message.map_epoch > self._headers.map.epoch:
+            # Invariant 27: the read is authorized by rules that are at least as new as the peer's.
             try:
                 async with asyncio.timeout_at(until):
                     await self._fetch_map(to, response.message.map_epoch)
             except TimeoutError:
-                raise PeerUnreachable(f"{to} has a newer cluster map, and did not send it in time") from None
+                raise PeerUnreachable(f"timed out fetching the newer cluster map from {to}") from None
         return response
 
     async def install_snapshot(
         self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
-        """See `Transport.install_snapshot`."""
-        sealed = (self._envelopes.seal(to, request) async for request in requests)
-        response = await self._transport.install_snapshot(to, sealed, timeout)
-        self._envelopes.check(response)
+        """Stream a snapshot with a header on each chunk, and check the response's header."""
+        with_headers = (self._headers.seal(to, request) async for request in requests)
+        response = await self._transport.install_snapshot(to, with_headers, timeout)
+        self._headers.check(response)
         return response
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
-        """See `Transport.forward`."""
+        """Forward a client's request, unless the peer's address is unconfirmed."""
         if to in self.guessed:
-            raise PeerUnreachable(f"{to} does not answer at its address in the cluster map", refused=True)
+            raise PeerUnreachable(f"{to} is unreachable at its address in the cluster map", refused=True)
         return await self._transport.forward(to, request, timeout, hops)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
-        """See `Transport.watch`."""
+        """Open a watch stream, unless the peer's address is unconfirmed."""
         if to in self.guessed:
-            raise Unavailable(f"{to} does not answer at its address in the cluster map")
+            raise Unavailable(f"{to} is unreachable at its address in the cluster map")
         return self._transport.watch(to, on_response, on_end)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
-        """See `Transport.set_peers`."""
+        """Set the other members and their addresses."""
         self._transport.set_peers(addresses)
 
     async def close(self) -> None:
-        """See `Transport.close`."""
+        """Close all connections."""
         await self._transport.close()
 
 
 class PeerEndpoint(Protocol):
-    """Who answers peers; `peer.handler` is the real one, which has a quicker way for some of them (`Inbound.take`)."""
+    """The receiving side of a transport, implemented by `PeerHandler`."""
 
     async def handle(self, request: Any) -> Any: ...
     async def install_snapshot(

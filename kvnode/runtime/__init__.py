@@ -1,1 +1,1 @@
-"""The only package that waits: event loop, threads, timers, connections."""
+"""Runs the pure protocol cores on the event loop, and manages the WAL, flushes, disk space and timers."""

@@ -1,8 +1,8 @@
 """Reclaims the space of deleted rows while the node serves.
 
-A *repack* turns partly empty pages into free pages inside the store's file; a full node starts one by itself. A *compaction*
-(`kvctl node compact`) returns the free pages to the file system by making a copy (`storage.store_copy`). Both advance in short
-steps on the store's thread, so flushes run between them.
+A *repack* turns partly empty pages into free pages inside the store's file. A full node starts one by itself.
+A *compaction* (`kvctl node compact`) returns the free pages to the file system by making a copy
+(`storage.store_copy`). Both advance in short steps on the store thread, so flushes can run between the steps.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ REPACK_STEP_SIZE_BYTES_MIN = 32 * 1024
 REPACK_RETRY_INTERVAL_S = 1.0
 MARGIN_BYTES_MIN = 128 * 1024
 COMPACTION_SHARE = 0.25
-"""The share of the time that a compaction takes while the node serves requests."""
+"""The fraction of the time that a compaction may use while the node serves requests."""
 
 
 class Compaction(Subsystem):
-    """Runs at most one compaction and one repack at a time, and remembers how the last compaction ended."""
+    """Runs at most one compaction and one repack at a time, and keeps the last compaction's status."""
 
     def __init__(
         self,
@@ -46,14 +46,14 @@ class Compaction(Subsystem):
         worker: Worker,
         space: Space,
         flusher: Flusher,
-        background: Pacer,
+        pacer: Pacer,
     ) -> None:
         self._disk = disk
         self._store = store
         self._worker = worker
         self._space = space
         self._flusher = flusher
-        self._background = background
+        self._pacer = pacer
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
         self._repack_lock = asyncio.Lock()
         self._repack_task: asyncio.Task[None] | None = None
@@ -77,7 +77,7 @@ class Compaction(Subsystem):
     async def _repack(self) -> None:
         """Repack the store up to its end, or until a step does not fit or would grow the file."""
         async with self._repack_lock:
-            # The pages that a step frees cannot be reused while an old reader exists, so each step would grow the file.
+            # While an old reader exists, freed pages cannot be reused, so each step would grow the file.
             while self._is_repack_due() and not self._store.usage().has_old_reader:
                 size_bytes = min(
                     max(self._space.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN), STEP_SIZE_BYTES
@@ -87,9 +87,8 @@ class Compaction(Subsystem):
                         self._store.repack, self._repack_position, size_bytes, self._pace
                     )
                 except OutOfSpace:
-                    self._repack_position = (
-                        self._repack_position or b"\0"
-                    )  # The pass stays due if its first step failed.
+                    # A non-empty position keeps the repack due even if its first step failed.
+                    self._repack_position = self._repack_position or b"\0"
                     return
                 self._repack_position = position
                 if not position:
@@ -123,9 +122,10 @@ class Compaction(Subsystem):
         free_bytes = disk.free_bytes + disk.sizes.get(BALLAST_NAME, 0)
         if free_bytes < needed_bytes:
             raise NoSpace(
-                f"a compaction needs {mib(needed_bytes)} for a copy of the store, but the file system has {mib(free_bytes)} "
-                "free. Nothing was changed. Delete other files, or enlarge the file system. Deleting keys makes the copy "
-                "smaller, and new writes reuse their space without a compaction"
+                f"a compaction needs {mib(needed_bytes)} for a copy of the store, but the file system has "
+                f"{mib(free_bytes)} free. Nothing was changed. Delete other files, or enlarge the file "
+                "system. Deleting keys makes the copy smaller, and new writes reuse their space without a "
+                "compaction"
             )
         if disk.free_bytes < needed_bytes:
             self._disk.release_ballast()
@@ -137,7 +137,7 @@ class Compaction(Subsystem):
         )
 
     def _pace(self, rows: Iterable[Row]) -> Iterable[Row]:
-        return self._background.on_thread(rows, self._flusher.lock.locked)
+        return self._pacer.on_thread(rows, self._flusher.lock.locked)
 
     async def _run(self) -> None:
         status = self.status

@@ -1,11 +1,13 @@
-"""Runs the shards' pure cores: event -> core -> log -> send and answer. The duties are those of `protocol.ready.Ready`.
+"""Drives the replicas: drains their `Ready` objects, writes the WAL, and sends messages and responses.
 
-One turn of the event loop drains every shard that something happened to; what they want written becomes one batch for the
-log thread, and while that batch is being synced the next one gathers (group commit). Answers that depend on the disk leave
-when their batch is synced, in order.
+The numbered steps in the comments refer to the contract in `protocol.ready`.
 
-A failed write is final: the driver stops everything through `on_fatal` and nothing more is answered (invariant 8).
-A full disk is not: the batch waits and is tried again until there is space, while reads go on.
+Once per loop iteration, the driver drains every shard that was woken. Their records form one batch for the
+WAL thread, and the next batch accumulates while that one is being synced (group commit). Responses that
+depend on the disk are delivered in order, after their batch is durable.
+
+A failed write is fatal: the driver calls `on_fatal` and acknowledges nothing more (invariant 8). A full disk
+is not fatal: the batch is retried until there is space, and reads continue.
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ logger = structlog.get_logger(__name__)
 
 SPACE_RETRY_INTERVAL: Final[Seconds] = 0.25
 TIMER_RESOLUTION: Final[Seconds] = 0.001
-"""uvloop rings at once for what is due in less: a timer that rang early, and is set again, would spin."""
+"""The minimum delay when a timer is set again. uvloop fires shorter timers at once, which would spin."""
 
 
 class Outbox(Protocol):
-    """Where requests to peers go; `peer.client` is the real one."""
+    """The destination of messages for peers, implemented by `PeerOutbox`."""
 
     def send(self, shard: Shard, to: NodeName, message: object) -> None: ...
     def want_append(self, shard: Shard, to: NodeName) -> None: ...
@@ -50,16 +52,16 @@ class Outbox(Protocol):
 
 
 class LogWriter(Protocol):
-    """What makes records durable; `storage.wal` is the real one."""
+    """Makes records durable. `storage.wal.Wal` is the implementation."""
 
     sync_s: float
-    """How long the last sync took."""
+    """The duration of the last fsync, in seconds."""
 
     def write(self, batch: Sequence[Record]) -> None: ...
 
 
 class Driver:
-    """All shards of one node on one event loop and one log."""
+    """Runs all replicas of a node on one event loop, with one shared WAL."""
 
     def __init__(
         self,
@@ -74,7 +76,7 @@ class Driver:
         on_space_wanted: Callable[[], None],
         on_watched: Callable[[Shard], None],
         on_settled: Callable[[Shard, Sequence[Any]], None],
-        on_disk_moves_again: Callable[[Seconds], None],
+        on_disk_stall_ended: Callable[[Seconds], None],
     ) -> None:
         """Create a driver that is idle until a shard is woken.
 
@@ -89,7 +91,7 @@ class Driver:
             on_space_wanted: Called when a write finds the disk full.
             on_watched: Called when a watched shard may have applied an entry or accepted an eventual write.
             on_settled: Receives the eventual writes of a shard whose entries were just applied.
-            on_disk_moves_again: Receives the duration of a disk stall when it ends.
+            on_disk_stall_ended: Receives the duration of a disk stall when it ends.
         """
         self.replicas = replicas
         self.loop = loop
@@ -100,7 +102,7 @@ class Driver:
         self._outbox = outbox
         self._on_watched = on_watched
         self._on_settled = on_settled
-        self._on_disk_moves_again = on_disk_moves_again
+        self._on_disk_stall_ended = on_disk_stall_ended
         self.batches_written = 0
         self._log = log
         self._log_worker = log_worker
@@ -119,22 +121,22 @@ class Driver:
         self._stalled = False
         self._stalled_since = 0.0
         self._blocked: WalBatch | None = None
-        """Entries and eventual writes that wait for space."""
+        """The entries and eventual writes that are waiting for disk space."""
         self._idle_waiters: list[asyncio.Future[None]] = []
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+    # ---- events --------------------------------------------------------------------------------------------
 
     def wake(self, shard: Shard) -> None:
-        """Something happened to the shard: drain it in this turn of the loop."""
+        """Schedule the shard to be drained, because its replica has handled an event."""
         self._dirty[shard] = None
         self._schedule()
 
     def forget(self, shard: Shard) -> None:
-        """This node gives the shard up: what its replica has to say is said now, and never again."""
+        """Drain a replica for the last time before it is removed from this node."""
         ready = self.replicas[shard].ready(self.time())
         self._collect(shard, self.replicas[shard], ready, self._outbox())
-        for known in (self._dirty, self._deadlines, self._roles):
-            known.pop(shard, None)
+        for table in (self._dirty, self._deadlines, self._roles):
+            table.pop(shard, None)
         self._schedule()
 
     def send_eventual_now(self) -> None:
@@ -142,15 +144,15 @@ class Driver:
         self._outbox().want_eventual(at_once=True)
 
     def write_node_record(self, record: NodeRecord) -> asyncio.Future[None]:
-        """Writes something about the node with the next batch; the future is done when it is durable."""
+        """Add a node record to the next batch. The future completes when the record is durable."""
         return self._write_record(record)
 
     def write_hard_state(self, shard: Shard, term: Term, vote: NodeName) -> asyncio.Future[None]:
-        """Writes what this node has promised in a shard that it gives up."""
+        """Persist the term and vote of a replica that is being removed."""
         return self._write_record(HardStateRecord(shard, term, vote, 0))
 
     def write_snapshot_mark(self, shard: Shard, index: Index, term: Term) -> asyncio.Future[None]:
-        """Writes that a snapshot up to (index, term) was installed; see `recovery.ShardRecovery.on_entry`."""
+        """Persist the marker of a snapshot up to (index, term). See `ShardRecovery.on_entry`."""
         return self._write_record(EntryRecord(shard, index, term, SNAPSHOT_MARK, b""))
 
     def _write_record(self, record: Record) -> asyncio.Future[None]:
@@ -161,13 +163,13 @@ class Driver:
         return future
 
     def stop(self) -> None:
-        """Nothing is drained, written or answered from now on."""
+        """Stop draining, writing and responding."""
         self._stopped = True
         if self._timer:
             self._timer.cancel()
 
     def drained(self) -> asyncio.Future[None]:
-        """Done when everything handed to the log is durable: with a full disk, when there is space."""
+        """Return a future that completes when all queued records are durable. A full disk delays it."""
         waiter: asyncio.Future[None] = self.loop.create_future()
         if self._has_work and not self._stopped:
             self._idle_waiters.append(waiter)
@@ -177,41 +179,44 @@ class Driver:
 
     @property
     def _has_work(self) -> bool:
-        """Whether anything is on its way to the log. Whatever ends the last of it comes through `_complete`."""
+        """True if records may be on their way to the WAL. The last of them always reaches `_complete`."""
         return bool(self._writing or self._blocked or self._next.records or self._scheduled)
 
     @property
     def writing_blocked(self) -> bool:
-        """Whether entries wait for space."""
+        """True if entries are waiting for disk space."""
         return self._blocked is not None
 
     @property
     def disk_wait(self) -> Seconds:
-        """How long the oldest write has been waiting for the disk."""
+        """The time for which the current WAL write has been running, or 0 if there is none."""
         return self.time() - self._writing_since if self._writing else 0.0
 
     def watch_disk(self, stall_after: Seconds) -> None:
-        """To be called regularly: a leader whose disk hangs steps down (invariant 6)."""
+        """Check for a disk stall, so that a leader with a hung disk steps down (invariant 6).
+
+        Call this regularly.
+        """
         stalled = self.disk_wait > stall_after
         if stalled != self._stalled:
             self._stalled = stalled
             if stalled:
                 self._stalled_since = self._writing_since
             else:
-                self._on_disk_moves_again(self.time() - self._stalled_since)
+                self._on_disk_stall_ended(self.time() - self._stalled_since)
             logger.warning(
-                "disk stalled" if stalled else "disk moves again", waited_ms=round(self.disk_wait * 1000)
+                "disk stalled" if stalled else "disk stall ended", waited_ms=round(self.disk_wait * 1000)
             )
             for shard, replica in self.replicas.items():
                 replica.raft.on_disk_stalled(stalled, self.time())
                 self.wake(shard)
 
-    # ---- a turn -----------------------------------------------------------------------------------------------------
+    # ---- draining ------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
         if not self._scheduled and not self._stopped:
             self._scheduled = True
-            # (In the driver's own context, not that of whichever request came first: its trace id is not the others'.)
+            # Use the driver's own context, so that the batch does not inherit the first request's trace.
             self.loop.call_soon(self.run, self._turn, context=self._context)
 
     def _turn(self) -> None:
@@ -224,7 +229,7 @@ class Driver:
         self._dirty = {}
         for shard in dirty:
             replica = self.replicas.get(shard)
-            if replica is None:  # This node has given it up.
+            if replica is None:  # The replica has been removed.
                 continue
             events = replica.machine.events
             events.now = self.times.clock()
@@ -247,7 +252,7 @@ class Driver:
     def _collect(self, shard: Shard, replica: Replica, ready: Ready, outbox: Outbox) -> None:
         batch = self._next
         self._log_role(shard, replica)
-        # Duty 1 of `protocol/ready.py`: requests do not wait for this node's disk.
+        # Step 1: requests do not wait for this node's disk.
         for send in ready.send:
             outbox.send(shard, send.to, send.message)
         for peer in ready.append_to:
@@ -256,7 +261,8 @@ class Driver:
             outbox.want_snapshot(shard, peer)
         if ready.round_wanted:
             outbox.want_round()
-        # Duty 2: into the log in the order of the `Ready`s; answers wait for it in the same batch (duty 3).
+        # Step 2: records enter the WAL in the order of the `Ready` objects. Responses join the same batch, so
+        # that they wait for it (step 3).
         if ready.durable:
             records = batch.records
             if ready.hard_state:
@@ -269,20 +275,20 @@ class Driver:
             batch.marks.append((replica, ready.durable))
         batch.answers.extend(ready.answers)
         batch.accepted.extend(ready.accepted)
-        # Duty 4: what is committed is told at once.
+        # Step 4: committed results are delivered at once.
         for reply in ready.replies:
             resolve(reply.token, reply.result)
 
     def _log_role(self, shard: Shard, replica: Replica) -> None:
         raft = replica.raft
-        # (Not each pre-vote of a node that is cut off: it asks for as long as it is alone.)
+        # Pre-votes do not count as a change, because a partitioned node repeats them indefinitely.
         role = (raft.role is Role.LEADER, raft.term, raft.leader)
         if role != self._roles.get(shard):
             self._roles[shard] = role
             logger.info("role", shard=shard, term=raft.term, role=raft.role.value, leader=raft.leader)
 
     def _arm(self, now: Seconds) -> None:
-        # A timer that is due too early is harmless, and re-arming at each heartbeat would cost more than its wake-up.
+        # A timer that fires early is harmless, and cheaper than resetting it on every heartbeat.
         due = math.inf
         for deadline in self._deadlines.values():
             due = min(due, max(deadline, now))
@@ -296,7 +302,7 @@ class Driver:
         now = self.time()
         self._timer = None
         try:
-            for shard, due in self._deadlines.items():  # Duty 5.
+            for shard, due in self._deadlines.items():  # Step 5.
                 if due <= now and shard in self.replicas:
                     self.replicas[shard].on_time(now)
                     self.wake(shard)
@@ -305,7 +311,7 @@ class Driver:
         if self._timer is None and self._deadlines and not self._scheduled and not self._stopped:
             self._arm(now + TIMER_RESOLUTION)
 
-    # ---- the log ----------------------------------------------------------------------------------------------------
+    # ---- the WAL -------------------------------------------------------------------------------------------
 
     def _start_write(self) -> None:
         if self._writing is not None:
@@ -320,21 +326,22 @@ class Driver:
         if not batch.records:
             self._complete(batch)
             return
-        self._writing, self._writing_since = batch, self.time()
+        self._writing = batch
+        self._writing_since = self.time()
         write = self.times.on_submit(len(batch.records), batch.ends())
         self._log_worker.submit(self._write, batch.records, write).add_done_callback(
             lambda future: self._on_written(batch, write, future)
         )
 
     def _write(self, records: Sequence[Record], write: LogWrite) -> None:
-        """On the log's thread."""
+        """Write and sync the records. This runs on the WAL thread."""
         write.began = self.times.clock()
         self._log.write(records)
         write.write_s = self.times.clock() - write.began
         write.fsync_s = self._log.sync_s
 
     def _on_written(self, batch: WalBatch, write: LogWrite, future: asyncio.Future[None]) -> None:
-        # (Looked at in any case: an error that nobody takes is reported as one that went unnoticed, long after the stop.)
+        # Retrieve the exception even after a stop, or asyncio would later log it as never retrieved.
         error = None if future.cancelled() else future.exception()
         if self._stopped or future.cancelled():
             return
@@ -342,7 +349,7 @@ class Driver:
             self._on_out_of_space(batch, error)
             return
         if error is not None:
-            self.fatal(error)  # Duty 6: nothing of the batch is answered, now or later.
+            self.fatal(error)  # Step 6: nothing in the batch is ever acknowledged.
             return
         try:
             self._writing = None
@@ -354,13 +361,14 @@ class Driver:
             self.fatal(violated)
 
     def _complete(self, batch: WalBatch) -> None:
-        """Duty 3: all of the batch is on disk."""
+        """Notify the replicas and deliver the responses of a batch that is durable (step 3)."""
         now = self.time()
-        eventual = led_elsewhere = False
-        for replica, mark in batch.marks:
-            replica.on_durable(mark, now)
+        eventual = False
+        led_elsewhere = False
+        for replica, position in batch.marks:
+            replica.on_durable(position, now)
             self.times.on_commit(replica.shard, replica.raft.commit, replica.me.node)
-            if mark.eventual:
+            if position.eventual:
                 eventual = True
                 led_elsewhere = led_elsewhere or not replica.is_leader
             self.wake(replica.shard)
@@ -387,7 +395,7 @@ class Driver:
             self.loop.call_later(SPACE_RETRY_INTERVAL, self._retry)
         small = batch.set_aside(self._blocked)
         if len(small.records) == len(batch.records):
-            # Not even the reserve is left: nothing can be promised until there is space.
+            # Even the WAL's reserve is exhausted, so nothing can be acknowledged until there is space.
             self._writing = small
             self.loop.call_later(SPACE_RETRY_INTERVAL, self._resubmit, small)
             return
@@ -399,16 +407,16 @@ class Driver:
             self._submit(batch)
 
     def set_out_of_space(self, full: bool, why: str = "") -> None:
-        """Refuses writes, or takes them again; see `Raft.on_disk_full`."""
+        """Start or stop rejecting writes because the disk is full. See `Raft.on_disk_full`."""
         if full == self.out_of_space:
             return
         self.out_of_space = full
         for replica in self.replicas.values():
             replica.raft.on_disk_full(full)
         if full:
-            logger.error("out of space: writes are refused, reads are served", error=why)
+            logger.error("out of space: writes are rejected, reads are still served", error=why)
         else:
-            logger.info("there is space again: writes are accepted")
+            logger.info("disk space is available again: writes are accepted")
 
     def _retry(self) -> None:
         if self._stopped:
@@ -422,13 +430,13 @@ class Driver:
             self._submit(batch)
 
     def run(self, step: Callable[..., None], *arguments: Any) -> None:
-        """Takes a step that belongs to the cores: what it raises is the end of this node."""
+        """Call a function that advances the protocol cores. Any exception is fatal to the node."""
         try:
             step(*arguments)
         except (Exception, InvariantViolated) as error:
             self.fatal(error)
 
     def fatal(self, error: BaseException) -> None:
-        """Stops for good: nothing is acknowledged after this."""
+        """Stop permanently and report the error. Nothing is acknowledged after this call."""
         self.stop()
         self._on_fatal(error)

@@ -1,14 +1,16 @@
-"""A journal: events of one kind, numbered, durable and bounded. Records of the log until a flush moves them into the store.
+"""A bounded, durable sequence of events, kept in the WAL until a flush moves them into the store.
 
-Owns their numbers, and where each is. Never waits for the disk: an event is durable with the next batch of the log, and nothing
-that the node answers depends on it.
+Appending never waits for the disk. An event becomes durable with the next WAL batch, and no response depends
+on it.
 
 Invariants:
-1. Numbers grow from event to event, and an event keeps its own: in the log, in the store, over restarts.
-2. The log holds every event that no flush has put into the store: a flush commits its rows before the log is cut.
-3. A replay takes an event from the log only if its number is not below that of the first event not stored: none comes twice,
-   however long the log keeps what the store has.
-4. No more than `EVENTS_KEPT` are kept, in memory and in the store: the transaction that adds rows removes as many old ones.
+
+1. Sequence numbers increase, and an event keeps its number in the WAL, in the store and across restarts.
+2. The WAL holds every event that is not in the store, because a flush commits before it truncates the WAL.
+3. Replay skips the WAL's events that are numbered below the first unflushed one, so no event is duplicated,
+   however long the WAL retains it.
+4. Memory and the store each hold at most `EVENTS_KEPT` events. The transaction that adds rows also deletes
+   the oldest ones.
 """
 
 from __future__ import annotations
@@ -31,29 +33,31 @@ NUMBER = struct.Struct(">Q")
 
 
 class Kind(NamedTuple):
-    """What a journal is of, and where its events are found."""
+    """The message type of a ring's events, and where they are stored."""
 
     message: type[Message]
     record: int
-    """Kind of its records in the log: the number, and the event."""
+    """The kind of the WAL records, each of which holds a sequence number and an event."""
     row: bytes
-    """What its rows in the store begin with; the number follows."""
+    """The key prefix in the store. The sequence number follows it."""
 
 
 class DurableRing(Generic[Event]):
-    """The events of one kind. Feed it with `append`; a flush takes `rows` and says `on_flushed`."""
+    """A ring of events of one kind. A flush writes `rows()` and then calls `on_flushed`."""
 
     def __init__(
         self, driver: Driver, kind: Kind, rows: Iterable[tuple[bytes, bytes]], logged: Iterable[bytes] = ()
     ) -> None:
-        """From the store's rows of the kind, in order, and the records of the log. Raises `Corrupt`."""
+        """Load the ring from its ordered rows and its WAL records. Raise `Corrupt` if one is invalid."""
         self._driver = driver
         self._kind = kind
         with readable(f"a stored {kind.message.DESCRIPTOR.name}"):
             found = {_number(key, kind.row): row for key, row in rows}
-            self._flushed = self._in_flush = self._next = max(found, default=-1) + 1
-            """Numbers of the first event that the store does not have, of the same once the flush under way is done, and of the
-            next event."""
+            self._next = max(found, default=-1) + 1
+            self._flushed = self._next
+            """The number of the first event that is not in the store."""
+            self._in_flush = self._next
+            """The value that `_flushed` will have when the current flush completes."""
             for number, data in sorted(
                 (NUMBER.unpack_from(record)[0], record[NUMBER.size :]) for record in logged
             ):
@@ -64,15 +68,15 @@ class DurableRing(Generic[Event]):
             self._events.extend((number, self._decode(data)) for number, data in found.items())
 
     def __iter__(self) -> Iterator[Event]:
-        """The events, the oldest first."""
+        """Iterate over the events, oldest first."""
         return (event for _, event in self._events)
 
     def __reversed__(self) -> Iterator[Event]:
-        """The events, the latest first."""
+        """Iterate over the events, newest first."""
         return (event for _, event in reversed(self._events))
 
     def append(self, event: Event) -> None:
-        """Records an event. It is on disk with the next batch of the log."""
+        """Record an event. It becomes durable with the next WAL batch."""
         self._events.append((self._next, event))
         self._driver.write_node_record(
             NodeRecord(self._kind.record, NUMBER.pack(self._next) + event.SerializeToString())
@@ -80,7 +84,7 @@ class DurableRing(Generic[Event]):
         self._next += 1
 
     def rows(self) -> list[tuple[bytes, bytes | None]]:
-        """For the next flush: rows of the events that the store does not have, and deletions of those that are too many."""
+        """Return the changes for the next flush: the unflushed events, and deletions of the oldest ones."""
         rows: list[tuple[bytes, bytes | None]] = []
         for number, event in self._events:
             if number >= self._flushed:
@@ -93,7 +97,7 @@ class DurableRing(Generic[Event]):
         return rows
 
     def on_flushed(self) -> None:
-        """The rows of the last `rows` are in the store."""
+        """Record that the changes from the last call of `rows` are in the store."""
         self._flushed = self._in_flush
 
     def _key(self, number: int) -> bytes:

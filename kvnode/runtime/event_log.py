@@ -1,7 +1,6 @@
-"""What happened to the nodes and to the shards' leaderships, durably: what availability is computed from.
+"""Durably records changes of node state and shard leadership, from which `kvctl availability` reports.
 
-Owns both journals, and the wall times in them: moments of the event loop are turned into Unix milliseconds here, when they are
-recorded. Never judges: `kvctl availability` does.
+Event loop times are converted to Unix milliseconds when an event is recorded.
 """
 
 from __future__ import annotations
@@ -25,12 +24,16 @@ NODE_EVENTS = Kind(cluster_pb2.NodeEvent, NODE_EVENT_RECORD, b"e")
 LEADERSHIPS = Kind(cluster_pb2.LeadershipEvent, LEADERSHIP_RECORD, b"l")
 
 ALIVE_INTERVAL: Seconds = 2.25
-"""A crash cannot be recorded by who crashes: it falls within so long after the last sign of life on its disk. A little more
-than between two bounds of the clock, each of which is such a sign: it has a sync of its own only where those are late."""
+"""The longest interval between two alive records.
+
+A node cannot record its own crash, but the crash happened within this time after its last alive record. Each
+write of the clock bound includes an alive record. This interval is slightly longer than the one between those
+writes, so an alive record needs its own fsync only if they are late.
+"""
 
 
 class ClusterEventLog:
-    """One node's record of itself and of the others."""
+    """The state changes and leadership changes that this node has observed, including its own."""
 
     def __init__(
         self,
@@ -40,17 +43,17 @@ class ClusterEventLog:
         recovered: Recovered,
         wall_ms: Callable[[], int],
     ) -> None:
-        """From disk. Raises `Corrupt`."""
+        """Load the events from the store and the replayed WAL. Raise `Corrupt` if one is invalid."""
         self._me = me
         self._driver = driver
         self._wall_ms = wall_ms
         self._last_alive_ms = recovered.alive_ms
-        """Of the life before; told with the first word about this one."""
+        """The previous incarnation's last alive time. This incarnation's first event reports it."""
         self._alive_due: Seconds = 0.0
 
         def rows(kind: Kind) -> list[tuple[bytes, bytes]]:
             found: list[tuple[bytes, bytes]] = []
-            with suppress(DamagedRow):  # Nothing rests on them.
+            with suppress(DamagedRow):  # No guarantee depends on these events.
                 found.extend(store.scan(NODE_ROWS, kind.row, bytes([kind.row[0] + 1])))
             return found
 
@@ -63,35 +66,35 @@ class ClusterEventLog:
         )
 
     def step(self, now: Seconds) -> None:
-        """To be called regularly: has it on disk, every now and then, that the node runs."""
+        """Write an alive record if one is due. Call this regularly."""
         if now >= self._alive_due:
             self.say_alive(now)
 
     def say_alive(self, now: Seconds) -> None:
-        """To be called when the log is written anyway, by the clock."""
+        """Write a record that the node is alive at the current wall time."""
         self._alive_due = now + ALIVE_INTERVAL
         self._driver.write_node_record(NodeRecord(ALIVE_RECORD, str(self._wall_ms()).encode()))
 
     def on_transition(self, transition: Transition) -> None:
-        """A node changed state, this one too."""
-        mine = transition.node == self._me.node
-        # (`from` is a word of Python: the field cannot be named as a keyword argument.)
+        """Record that a node, possibly this one, has changed its state."""
+        is_own = transition.node == self._me.node
+        # `from` is a Python keyword, so that field is passed in a dictionary.
         event = cluster_pb2.NodeEvent(
             node=transition.node,
             to=transition.to_state,
             at_ms=self._wall_ms_at(transition.at),
             why=transition.why,
-            incarnation=self._me.incarnation if mine else transition.incarnation,
+            incarnation=self._me.incarnation if is_own else transition.incarnation,
             silent_ms=transition.silent_ms,
             **{"from": transition.from_state},
         )
-        if mine:
+        if is_own:
             event.last_alive_ms = self._last_alive_ms
             self._last_alive_ms = 0
         self.events.append(event)
 
     def on_leadership(self, shard: Shard, leadership: Leadership) -> None:
-        """A node leads a shard: this one, which could serve from `leadership.serves_since` on, or one that is followed here."""
+        """Record that this node, or the leader that it follows, has begun to lead a shard."""
         serves = leadership.serves_since
         since = leadership.leaderless_since
         self.leaderships.append(
@@ -107,15 +110,15 @@ class ClusterEventLog:
         )
 
     def _wall_ms_at(self, moment: Seconds | None) -> int:
-        """The Unix time of a moment of the event loop; None: now."""
+        """Convert an event loop time to Unix milliseconds. None means now."""
         return self._wall_ms() - (0 if moment is None else _ms(self._driver.loop.time() - moment))
 
     def rows(self) -> Rows:
-        """For the next flush."""
+        """Return the changes for the next flush."""
         return [*self.events.rows(), *self.leaderships.rows()]
 
     def on_flushed(self) -> None:
-        """What `rows` returned last is in the store."""
+        """Record that the changes from the last call of `rows` are in the store."""
         self.events.on_flushed()
         self.leaderships.on_flushed()
 

@@ -1,8 +1,9 @@
-"""Moves the memory tables into the store, then cuts the log; and makes room when the disk is full.
+"""Flushes the memtables to the store and truncates the WAL. Also makes room when the disk is full.
 
-All shards are frozen at the same moment, each at its applied index. Each is committed in one synced transaction with everything
-its index implies; only then may the log forget it (invariant 14; docs/protocols/storage.md). Shards with few rows share a
-transaction, others do not: the log's syncs wait behind whatever the disk is given at once.
+All shards are frozen at the same moment, each at its applied index. Each shard is committed in one synced
+transaction with everything that this index implies. Only then may the WAL drop its records (invariant 14,
+docs/protocols/storage.md). Only small shards share a transaction, because the WAL's fsyncs queue behind any
+large write to the disk.
 """
 
 from __future__ import annotations
@@ -29,32 +30,32 @@ from kvnode.types import Index, Seconds, Shard
 logger = structlog.get_logger(__name__)
 
 NODE_ROWS: Shard = 65_535
-"""The store's place for rows of the node itself, behind every shard."""
+"""The pseudo-shard for the node's own rows. It sorts after every real shard."""
 
 FULL_RETRY_INTERVAL: Seconds = 1.0
-"""A flush that found no space is tried again after this: it costs the loop time, and space does not come back that fast."""
+"""The delay before a flush that found no space is retried. Each attempt costs event loop time."""
 
 SHORT_INTERVAL: Seconds = 1.0
-"""The flush interval while space is short: deletes free nothing, and the log is not cut, until they are flushed."""
+"""The flush interval while space is short. Deletes and WAL truncation free nothing until a flush."""
 
 PARTS_MAX = 32
-"""Transactions for full memory tables."""
+"""The approximate maximum number of transactions into which a flush of full memtables is split."""
 
-NOT_HELD = 1 << 62
-"""Stands for the flushed index of a shard that is not held here."""
+NO_REPLICA = 1 << 62
+"""The flushed index for a shard without a replica here, which lets the WAL drop all its entries."""
 
 Rows = list[Change]
 
 
 class NodeState(Protocol):
-    """What the node itself has to be flushed; `runtime.event_log` is the real one."""
+    """The node's own state that each flush includes, implemented by `ClusterEventLog`."""
 
     def rows(self) -> Rows: ...
     def on_flushed(self) -> None: ...
 
 
 class Flusher(Subsystem):
-    """One flush at a time; installing a snapshot excludes it through `lock`."""
+    """Runs one flush at a time. Snapshots take `lock` to exclude flushes."""
 
     def __init__(
         self,
@@ -71,10 +72,10 @@ class Flusher(Subsystem):
         entries_retained: int,
         node: NodeState,
         shards: int,
-        background: Pacer,
+        pacer: Pacer,
         space: Space,
     ) -> None:
-        """`shards`: how many the cluster has."""
+        """Create the flusher. `shards` is the number of shards in the cluster."""
         self._driver = driver
         self._replicas = replicas
         self._tables = tables
@@ -85,33 +86,33 @@ class Flusher(Subsystem):
         self._store_worker = store_worker
         self.memtable_size_bytes = memtable_size_bytes
         self.interval = interval
-        """What is too large, and too old, to stay in memory; may be changed at any time."""
+        """The memtable size and age that trigger a flush. Both may be changed at any time."""
         self._entries_retained = entries_retained
         self._node = node
         self._shards = shards
-        self._background = background
+        self._pacer = pacer
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
         self.replaced: dict[Shard, Index] = {}
-        """Shards whose stored rows are a snapshot up to this index that their replica has not loaded yet."""
+        """The last index of each snapshot that is in the store but that its replica has not loaded yet."""
         self._flushed_at = driver.loop.time()
         self._space = space
         self._log_size_bytes = 0
-        """The size of the log when the last flush began, less what that flush cut."""
+        """The size of the WAL when the last flush began, minus what that flush truncated."""
         self.flushes = 0
         self.durations = Histogram()
-        """Of flushes that succeeded, with their pauses; the cutting of the log left out."""
+        """The durations of successful flushes in microseconds, with pacing but without WAL truncation."""
         self._flush_task: asyncio.Task[None] | None = None
         self._space_task: asyncio.Task[None] | None = None
 
     @property
     def is_full(self) -> bool:
-        """Whether the tables have all the memory that they may have. Any thread may ask."""
+        """True if the memtables have reached their size limit. Any thread may read this."""
         return sum(table.size_bytes for table in list(self._tables.values())) >= self.memtable_size_bytes
 
     @property
     def due(self) -> bool:
-        """Whether the tables are large enough, or old enough, to be flushed; after a full disk not at once again."""
+        """True if a flush should start. This is False for a while after a flush has found no space."""
         if self._driver.loop.time() < self._retry_at:
             return False
         if (
@@ -124,7 +125,8 @@ class Flusher(Subsystem):
         if age >= SHORT_INTERVAL and (self._log.is_short or self._space.is_log_pinned):
             return True
         old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
-        # (Not every entry writes into the table before it is frozen: votes, ends and results do not.)
+        # Compare indexes, not sizes: transaction votes, outcomes and results reach the memtable only when it
+        # is frozen.
         return old and any(r.applied > r.flushed for r in self._replicas.values())
 
     @property
@@ -139,28 +141,33 @@ class Flusher(Subsystem):
 
     async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
-            await self.flush(gives_way=not self._is_urgent)
+            await self.flush(paced=not self._is_urgent)
         if self._driver.out_of_space:
             await self._maybe_leave_full_disk()
 
-    async def flush(self, gives_way: bool = False) -> bool:
-        """Flushes everything that is applied now; `gives_way`: to callers, until the next tables are full.
+    async def flush(self, paced: bool = False) -> bool:
+        """Flush everything that has been applied, and truncate the WAL.
 
-        False: no space; the log keeps all, and writes that add data are refused.
+        Args:
+            paced: Yield to client requests until the flush becomes urgent.
+
+        Returns:
+            False if there was no space. The WAL then keeps everything, and writes that add data are rejected.
         """
         async with self.lock:
             began = self._driver.loop.time()
             segment = self._log.active_segment
             self._log_size_bytes = self._log.size_bytes
-            # (Those that are held now: some may come, or go, meanwhile.)
+            # Copy both, because replicas may be added or removed during the flush.
             replicas = dict(self._replicas)
             tables = dict(self._tables)
-            # Nothing in the log is kept for a shard that is not held here any more.
-            flushed = dict.fromkeys(range(self._shards), NOT_HELD)
+            # The WAL keeps nothing for a shard that no longer has a replica here.
+            flushed = dict.fromkeys(range(self._shards), NO_REPLICA)
             replaced = dict(self.replaced)
             for shard, replica in replicas.items():
                 if shard in replaced:
-                    # Until the mark is durable, recovery needs the entry at that index to recognize a conflicting log.
+                    # Until the snapshot marker is durable, recovery needs the entry at the snapshot's index
+                    # to recognize a conflicting log.
                     flushed[shard] = replaced[shard] - 1
                     tables[shard].reset()
                 elif replica.machine.torn_by is None:
@@ -174,11 +181,11 @@ class Flusher(Subsystem):
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
             rows[NODE_ROWS] = self._node.rows()
-            # Only the text is kept: the exception refers to this frame, and the cycle would keep the rows in memory.
+            # Keep only the text. The exception refers to this frame, and that cycle would retain the rows.
             failure: str | None = None
-            for part in _parts(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
+            for part in _split_transactions(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
                 try:
-                    await self._store_worker.submit(self._commit, part, gives_way)
+                    await self._store_worker.submit(self._commit, part, paced)
                 except OutOfSpace as error:
                     failure = str(error)
                     continue  # The deletes of the other shards may make room for this part.
@@ -200,20 +207,21 @@ class Flusher(Subsystem):
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
             self.flushes += 1
             self._space.has_flush_failed = False
-            uncut_bytes = self._log.size_bytes
+            bytes_before = self._log.size_bytes
             cut = await self._log_worker.submit(self._log.cut, flushed, segment)
-            self._log_size_bytes -= max(0, uncut_bytes - self._log.size_bytes)
+            self._log_size_bytes -= max(0, bytes_before - self._log.size_bytes)
             self._unpin_log()
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
             return True
 
     def _unpin_log(self) -> None:
-        """Write the entries of stalled shards again, so that the next flush can cut the log (invariant 31).
+        """Rewrite the entries of stalled shards, so that the next flush can truncate the WAL (invariant 31).
 
-        A shard without a majority would otherwise make the log grow by everything that the other shards write.
+        A shard without a majority would otherwise make the WAL grow by all that the other shards write.
         """
         pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
-        # Entries that are written behind a snapshot's mark would revive the log that the snapshot has replaced.
+        # Skip a replica that is installing a snapshot. Rewriting its entries after the snapshot marker would
+        # revive the log that the snapshot has replaced.
         stalled = [
             replica for replica in pinning if replica.applied == replica.flushed and not replica.installing
         ]
@@ -229,31 +237,29 @@ class Flusher(Subsystem):
                 replica.raft.save_again(replica.flushed)
                 self._driver.wake(replica.shard)
 
-    def _commit(self, part: Mapping[Shard, Iterable[Change]], gives_way: bool) -> None:
-        """Commit on the store's thread, and try once more if there is no space.
+    def _commit(self, part: Mapping[Shard, Iterable[Change]], paced: bool) -> None:
+        """Commit on the store thread, and retry once immediately if there is no space.
 
-        A failed commit makes the pages that the previous one freed usable. A later retry would include the deletes that have
-        arrived meanwhile, and the pages that they copy might never fit.
+        A failed commit makes the pages that the previous commit freed usable. A later retry would include the
+        deletes that have arrived meanwhile, and the pages that they copy might never fit.
         """
         try:
             self._store.commit(
                 {
-                    shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way)
+                    shard: self._pacer.on_thread(part[shard], lambda: self._is_urgent or not paced)
                     for shard in part
                 }
             )
         except OutOfSpace:
-            self._store.commit(
-                {shard: self._background.on_thread(part[shard], lambda: True) for shard in part}
-            )
+            self._store.commit({shard: self._pacer.on_thread(part[shard], lambda: True) for shard in part})
 
-    # ---- a full disk ------------------------------------------------------------------------------------------------
+    # ---- a full disk ---------------------------------------------------------------------------------------
 
     def _on_full(self, reason: str) -> None:
         self._space.has_flush_failed = True
         self._disk.release_ballast()
         self._retry_at = self._driver.loop.time() + FULL_RETRY_INTERVAL
-        # Deletes shrink the tables, so entries are accepted for as long as the memory allows.
+        # Deletes make room, so keep accepting entries for as long as memory allows.
         if self._is_out_of_memory():
             self._driver.set_out_of_space(True, reason)
 
@@ -266,9 +272,10 @@ class Flusher(Subsystem):
             self._space_task = self._driver.loop.create_task(self._make_room(), name="make room")
 
     async def _make_room(self) -> None:
-        """Gives the ballast back, so that a flush can finish and the log be cut."""
+        """Release the ballast, so that a flush can finish and truncate the WAL."""
         self._disk.release_ballast()
-        is_too_soon = self._driver.loop.time() < self._retry_at  # (Blocked writes ask four times a second.)
+        # Blocked writes trigger this four times a second.
+        is_too_soon = self._driver.loop.time() < self._retry_at
         if (
             not is_too_soon
             and not self.lock.locked()
@@ -289,17 +296,17 @@ class Flusher(Subsystem):
             await asyncio.gather(self._space_task, return_exceptions=True)
 
 
-def _parts(
+def _split_transactions(
     rows: Mapping[Shard, Rows], sizes: Mapping[Shard, int], size_bytes: int
 ) -> Iterator[Mapping[Shard, Iterable[Change]]]:
-    """Whole shards, as many at a time as make up that size."""
+    """Split the rows into groups of whole shards. A group ends once it has reached `size_bytes`."""
     part: dict[Shard, Rows] = {}
     size = 0
-    for shard, of_shard in rows.items():
+    for shard, shard_rows in rows.items():
         if size >= size_bytes and sizes.get(shard):
             yield part
             part = {}
             size = 0
-        part[shard] = of_shard
+        part[shard] = shard_rows
         size += sizes.get(shard, 0)
     yield part

@@ -1,7 +1,8 @@
-"""Long work that gives way to callers: reading a backup, sending and installing snapshots, a flush that can wait.
+"""Paces background work, such as backups, snapshots and flushes, so that client requests take priority.
 
-It is done in slices of about half a millisecond. While the node serves anybody, all work of a kind gets its share of the time;
-else all there is. Time is counted, not bytes: what a row costs depends on the machine, and on how busy that is.
+The work runs in slices of about half a millisecond. While the node serves requests, each kind of work is
+limited to its share of the time. An idle node does not limit it. The pacer counts time instead of bytes,
+because the cost of a row depends on the machine and its load.
 """
 
 from __future__ import annotations
@@ -20,18 +21,21 @@ T = TypeVar("T")
 BACKUP_SHARE = 0.08
 FLUSH_SHARE = 0.1
 SNAPSHOT_SHARE = 0.12
-"""More: a shard lacks a copy meanwhile."""
+"""Snapshots get a larger share, because the shard lacks a replica until they finish."""
 IDLE_AFTER: Seconds = 0.05
 SLICE: Seconds = 0.0005
 COUNTED_MAX: Seconds = 0.005
-"""Of one slice. If it took longer, it has waited: for the disk, or because the process stood still."""
+"""The most that one slice is charged. A longer one was waiting for the disk, or the process was paused."""
 
 
 class Pacer:
-    """Of one node, and one kind of work. Two threads may use it; at worst a slice is not counted then."""
+    """Limits one kind of background work to a share of the time.
+
+    Two threads may use it without a lock. At worst, a slice is not charged.
+    """
 
     def __init__(self, clock: Clock, served: Callable[[], int], share: float) -> None:
-        """`served`: any number that grows with the work for callers."""
+        """Create a pacer. `served` returns any counter that grows while the node serves requests."""
         self._clock = clock
         self._served = served
         self._share = share
@@ -40,7 +44,7 @@ class Pacer:
         self._free_at = 0.0
 
     def pause(self, began: Seconds) -> Seconds:
-        """How long to rest after the slice that ends now."""
+        """Return the seconds to sleep after the slice that started at `began` and ends now."""
         now = self._clock()
         served = self._served()
         if served != self._seen:
@@ -52,23 +56,23 @@ class Pacer:
         return max(0.0, self._free_at - now)
 
     async def on_loop(self, slices: Iterable[T], *, is_urgent: bool = False) -> AsyncIterator[T]:
-        """The same, with a pause after the making of each."""
+        """Yield the items of `slices` on the event loop, and pause after producing each one."""
         began = self._clock()
-        for one in slices:
+        for item in slices:
             await asyncio.sleep(0 if is_urgent else self.pause(began))
-            yield one
+            yield item
             began = self._clock()
 
     def on_thread(self, items: Iterable[T], is_urgent: Callable[[], bool]) -> Iterator[T]:
-        """The same, with pauses that block; what is done with the items counts, too."""
+        """Yield `items` on a worker thread, with blocking pauses. The consumer's time is charged too."""
         began = self._clock()
-        for count, one in enumerate(items):
-            yield one
+        for count, item in enumerate(items):
+            yield item
             if count % 16 == 0 and self._clock() - began >= SLICE:
-                self._rest(began, is_urgent)
+                self._sleep(began, is_urgent)
                 began = self._clock()
-        if self._clock() > began:  # Also behind a short slice: many may follow each other.
-            self._rest(began, is_urgent)
+        if self._clock() > began:  # Pause after a short final slice too, because many may follow each other.
+            self._sleep(began, is_urgent)
 
-    def _rest(self, began: Seconds, is_urgent: Callable[[], bool]) -> None:
+    def _sleep(self, began: Seconds, is_urgent: Callable[[], bool]) -> None:
         time.sleep(YIELD_S if is_urgent() else max(YIELD_S, self.pause(began)))

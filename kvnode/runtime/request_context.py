@@ -1,4 +1,4 @@
-"""What a request carries besides its fields."""
+"""The context that accompanies a request through a node: deadline, hop count, timeline and user."""
 
 from __future__ import annotations
 
@@ -9,21 +9,24 @@ from kvnode.observability.stages import UNTIMED, Timeline
 from kvnode.types import Seconds
 
 HOPS_MAX: Final = 2
-"""A request is forwarded at most so often: once to a replica, once more from there to the leader."""
+"""The most times that a request is forwarded: once to a replica, and from there to the leader."""
 ANSWER_SHARE: Final = 0.1
 ANSWER_S_MAX: Final[Seconds] = 0.1
-"""What is left of a caller's time when a node ends its waiting, so that the word of what it waited for still arrives."""
+"""The margin before a client's deadline, as a share of the remaining time and as an upper bound.
+
+A node stops waiting this much earlier, so that its error, which names what it waited for, arrives in time.
+"""
 
 
 def time_to_serve(remaining: Seconds) -> Seconds:
-    """How long a node may take for a request whose caller waits `remaining` seconds."""
+    """Return the seconds that a node may spend on a request whose client waits `remaining` seconds."""
     return remaining - min(ANSWER_S_MAX, ANSWER_SHARE * max(0.0, remaining))
 
 
 class Parking:
-    """A `with` block around a wait that may be long: for a session, a lock or a turn. This base class accounts for nothing.
+    """A context manager around a potentially long wait for a session, a lock or a reservation.
 
-    Entering the block raises `Overloaded` if too many operations wait already.
+    This base class does no accounting. A subclass raises `Overloaded` on entry if too many operations wait.
     """
 
     def __enter__(self) -> None:
@@ -33,7 +36,7 @@ class Parking:
         """End the wait."""
 
     def hold(self, size_bytes: int) -> None:
-        """Count bytes that the request keeps until it ends. Raises `Overloaded` if it is parked and they do not fit."""
+        """Count bytes that the request retains. Raise `Overloaded` if it is parked and they do not fit."""
 
 
 UNACCOUNTED: Final = Parking()
@@ -41,23 +44,23 @@ UNACCOUNTED: Final = Parking()
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """When the answer must leave, how often the request was forwarded, and its stages."""
+    """The deadline, hop count, timeline and user of a request."""
 
     deadline: Seconds
-    """In the event loop's time."""
+    """The event loop time by which the response must be sent."""
     hops: int = 0
     timeline: Timeline = UNTIMED
-    """Where its time goes."""
+    """Records the stages in which the request spends its time."""
     parked: Parking = UNACCOUNTED
     caller_deadline: Seconds = 0.0
-    """The caller's own deadline, if that is later than `deadline`. Only work may take that long, not waiting."""
+    """The client's own deadline, if it is later than `deadline`. Work may last until then, waits may not."""
     user: str = ""
     """Empty for an anonymous caller, and for a request that another node has forwarded."""
     is_renewal: bool = False
-    """A renewal is limited for each caller, so the limits that all callers share do not apply (invariant 21)."""
+    """True for a lease renewal, which has a limit per caller instead of the shared ones (invariant 21)."""
 
     def untimed(self) -> RequestContext:
-        """The same for a part of the request that runs beside others: its stages are not the request's."""
+        """Return the context for a concurrent part of the request, whose stages are not recorded."""
         return self.with_timeline(UNTIMED)
 
     def with_timeline(self, timeline: Timeline) -> RequestContext:
@@ -68,5 +71,5 @@ class RequestContext:
 
     @property
     def may_forward(self) -> bool:
-        """Whether another hop is allowed."""
+        """True if the request may be forwarded again."""
         return self.hops < HOPS_MAX

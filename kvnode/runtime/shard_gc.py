@@ -40,7 +40,7 @@ class ShardGc(Subsystem):
                     for name in followers
                     if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
                 ]
-                with suppress(DamagedRow):  # Until it is repaired.
+                with suppress(DamagedRow):  # Skip the shard until it is repaired.
                     replica.maybe_collect(
                         live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
                     )

@@ -42,14 +42,15 @@ class Shutdown:
     async def run(self, until: Seconds) -> bool:
         """Drain the WAL, flush, seal the clock and close everything. Return True if done by `until`."""
         done = await _in_time(
-            self.driver.drained(), until, "the log hangs: unacknowledged writes may be lost"
+            self.driver.drained(), until, "WAL writes are stalled, so unacknowledged writes may be lost"
         )
         # Sealing the clock is cheap and matters more than the flush, so the flush must leave time for it.
         done = done and await _in_time(
-            self._flush(), until - SEAL_MAX, "not flushed: the next start replays the log"
+            self._flush(), until - SEAL_MAX, "the flush did not finish, so the next start replays the WAL"
         )
         self.driver.stop()
-        done = await _in_time(self._seal_clock(), until, "the next start's clock is seconds ahead") and done
+        consequence = "the clock's final bound was not written, so the next start's clock is seconds ahead"
+        done = await _in_time(self._seal_clock(), until, consequence) and done
         await _in_time(self.close_transport(), until, "connections to peers are not closed")
         if done:
             self.log_worker.close()

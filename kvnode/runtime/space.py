@@ -1,7 +1,8 @@
-"""The node's space accounting: decides which writes the store has room for, and when to flush early (invariant 31, ADR 22).
+"""Accounts for disk space: decides which writes fit, and when to flush early (invariant 31, ADR 22).
 
-A node is *full* when the bytes in use reach the limit, which lies a reserve below the capacity. It then rejects writes that add
-data and does everything else. Being *out of space* (`Driver.out_of_space`) is the last line of defence: nothing can be logged.
+A node is *full* when the bytes in use reach the limit, which is the capacity minus a reserve. It then rejects
+writes that add data, but does everything else. Being *out of space* (`Driver.out_of_space`) is the last line
+of defence: no entry can be written to the WAL.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ MEASURE_INTERVAL: Seconds = 0.25
 SETTLE_TIME: Seconds = 2.0
 """Writes that were admitted before a node became full arrive within this time."""
 REFUSAL_TIME: Seconds = 10.0
-"""The time for which a node reports that it is stuck after it had no room for an entry or a snapshot."""
+"""The time for which a node reports that it is stuck after an entry or a snapshot did not fit."""
 OVERRUN_TIME: Seconds = 1.0
-"""The time for which a replica takes no entries after it had no room for one."""
+"""The time for which a replica accepts no entries after one did not fit."""
 STUCK_TIME: Seconds = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
 FLUSH_SIZE_BYTES_MIN = 16 * 1024
-"""No flush is started early for less."""
+"""The minimum size for which a flush is started early."""
 STILL_WORKS = "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
 
 
@@ -63,7 +64,7 @@ class FileGrowth:
         self._base = usage
 
     def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
-        """Return True if the file has grown into the reserve since its free pages last had a chance to become usable."""
+        """Return True if the file has grown into the reserve since its free pages could last be reused."""
         base = self._base
         has_shrunk = (
             usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
@@ -79,7 +80,7 @@ class FileGrowth:
 
 
 class Space(Subsystem):
-    """The space of one node, and what its peers report about theirs."""
+    """Tracks this node's disk space and the space reports of its peers."""
 
     def __init__(
         self,
@@ -95,7 +96,7 @@ class Space(Subsystem):
     ) -> None:
         self._me = me
         self.storage = storage
-        """The settings; a reload replaces them."""
+        """The storage settings. A configuration reload replaces them."""
         self._disk = disk
         self._store = store
         self._log = log
@@ -106,25 +107,25 @@ class Space(Subsystem):
         self.has_flush_failed = False
         self.is_compacting = False
         self.is_log_pinned = False
-        """True if a stalled shard keeps the log from being cut, and its entries are too large to be written again."""
+        """True if a stalled shard prevents WAL truncation, and its entries are too large to rewrite."""
         self.is_full = False
         self.headroom_bytes = 0
-        """The bytes that writes may still add before the next step. Intake subtracts what it admits."""
+        """The bytes that writes may add before the next tick. The proposer subtracts what it admits."""
         self.is_restricted = False
-        """False if `admit` would accept every write that fits into the headroom, so that the fast path need not call it."""
+        """False if `admit` would accept any write within the headroom, so the fast path can skip it."""
         self.disk_usage = disk.usage()
         self.capacity = self._last_capacity = capacity_of(self.disk_usage, storage)
         self._measured_at = driver.time()
         self.usage = store.usage()
         self.used_bytes = 0
-        """The store's bytes in use, plus the memtables and the held eventual writes that are not flushed."""
+        """The store's bytes in use, plus the memtables and the unflushed pending eventual writes."""
         self.is_full_of_tombstones = False
-        """True if collection must stop waiting for pending writes, because its tombstones may be what leaves them no room."""
-        self._unflushed_held_bytes = 0
+        """True if GC must stop waiting for pending writes, because tombstones may be using their room."""
+        self._unflushed_pending_bytes = 0
         self._pinned_log_bytes = 0
         self._sequencing_bytes = 0
         self._step_room_bytes = 0
-        """The bytes of eventual writes that may be held or sequenced before the next step."""
+        """The bytes of eventual writes that may be stored or sequenced before the next tick."""
         self._peer_room_bytes: dict[NodeName, int] = {}
         """The bytes that this node may sequence for each peer before that peer's next report."""
         self.report = SpaceReport()
@@ -136,15 +137,15 @@ class Space(Subsystem):
         self._full_since: Seconds = 0.0
         self._full_until: Seconds = 0.0
         self._growth_room_bytes = 0
-        """The bytes that entries from other leaders may add before the next step."""
+        """The bytes that entries from other leaders may add before the next tick."""
         self._backlog_room_bytes = 0
-        """The bytes of committed entries that the log and the next flush can take before the next step."""
+        """The bytes of committed entries that the WAL and the next flush can take before the next tick."""
         self._overrun_until: dict[Shard, Seconds] = {}
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
         self.tick()
 
-    # ---- accounting -------------------------------------------------------------------------------------------------
+    # ---- accounting ----------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Measure, and update everything that follows from the measurements."""
@@ -155,11 +156,11 @@ class Space(Subsystem):
         reserve_bytes = self.capacity.reserve_bytes
         self.usage = self._store.usage()
         replicas = self._driver.replicas.values()
-        self._unflushed_held_bytes = sum(
+        self._unflushed_pending_bytes = sum(
             replica.unflushed_held_bytes for replica in replicas if replica.holder.size
         )
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
-        self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_held_bytes
+        self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_pending_bytes
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
         self.headroom_bytes = (
             limit_bytes - self.used_bytes - self._proposal_bytes.total - self._pinned_log_bytes
@@ -199,7 +200,8 @@ class Space(Subsystem):
         self._measured_at = now
         self.disk_usage = self._disk.usage()
         capacity = capacity_of(self.disk_usage, self.storage)
-        # A file that another thread creates during a measurement can look like lost space, so a loss must be seen twice.
+        # A file that another thread creates during a measurement can look like lost space, so a loss counts
+        # only when it is seen twice.
         self.capacity = max(capacity, self._last_capacity)
         self._last_capacity = capacity
         if self._wants_ballast():
@@ -208,12 +210,12 @@ class Space(Subsystem):
         self._peers = {
             name: report
             for name, report in self._peers.items()
-            if any(name in one.raft.configuration.replicas for one in replicas)
+            if any(name in replica.raft.configuration.replicas for replica in replicas)
         }
         self._peer_room_bytes = {
             name: size for name, size in self._peer_room_bytes.items() if name in self._peers
         }
-        with suppress(DamagedRow):  # Until it is repaired.
+        with suppress(DamagedRow):  # Keep the previous value until the shard is repaired.
             self.is_full_of_tombstones = self._has_mostly_tombstones()
 
     def _has_mostly_tombstones(self) -> bool:
@@ -237,18 +239,18 @@ class Space(Subsystem):
         self.is_full = is_full
 
     def _on_too_large(self) -> None:
-        """Count as full for long enough to hand over the leaderships, even if smaller writes would still fit."""
+        """Count as full for long enough to transfer the leaderships, even if smaller writes would fit."""
         self._full_until = self._driver.time() + SETTLE_TIME
         self._set_full(True)
 
-    # ---- peers ------------------------------------------------------------------------------------------------------
+    # ---- peers ---------------------------------------------------------------------------------------------
 
     def on_report(self, peer: NodeName, report: SpaceReport) -> None:
-        """Record a peer's report. A node of the previous release sends none, and counts as having room."""
+        """Record a peer's space report. A peer that has not sent one counts as having room."""
         if report.is_stuck and not (peer in self._peers and self._peers[peer].is_stuck):
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
-        # Only half is used: other leaders get the same report, and it does not include the entries that are in flight.
+        # Use only half, because other leaders get the same report, and it omits the entries in flight.
         self._peer_room_bytes[peer] = (
             report.eventual_room_bytes // 2 if report.HasField("eventual_room_bytes") else UNLIMITED
         )
@@ -260,7 +262,7 @@ class Space(Subsystem):
         return name not in self._peers or not self._peers[name].is_full
 
     def majority_has_room(self, replica: Replica) -> bool:
-        """Return True if no voter of the shard is full, or if the reachable voters with room can commit by themselves."""
+        """Return True if no voter is full, or if the reachable voters with room form a majority."""
         votes = {name: self.has_room(name) for name in replica.raft.voters}
         if all(votes.values()):
             return True
@@ -280,20 +282,20 @@ class Space(Subsystem):
         )
 
     def blocks_collection(self, peer: NodeName) -> bool:
-        """Return True if waiting for the peer to apply deletes would keep tombstones that it or this node has no room for."""
+        """Return True if GC must not wait for the peer, because it or this node lacks room for tombstones."""
         if peer not in self._peers or not self._peers[peer].is_stuck:
             return False
         if self._peers[peer].has_pending_writes and not self.is_full_of_tombstones:
-            return False  # Collection would supersede acknowledged writes that only wait for room.
+            return False  # GC would supersede acknowledged writes that are only waiting for room.
         return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
-    # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------------------------
+    # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------
 
     def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int:
-        """Return how many of a leader's new entries fit. The first `committed` of them are committed already.
+        """Return how many of a leader's new entries fit. The first `committed` are already committed.
 
-        A backlog was admitted without regard to this node, so the node takes it in steps, and only while it keeps a part of its
-        reserve for deletes.
+        A backlog was admitted without regard to this node's space. The node therefore accepts it in steps,
+        and only while a part of its reserve remains for deletes.
         """
         replica = self._driver.replicas[shard]
         for count, entry in enumerate(entries):
@@ -315,7 +317,10 @@ class Space(Subsystem):
         return len(entries)
 
     def _must_take(self, replica: Replica, is_committed: bool, excess_bytes: int) -> bool:
-        """Return True if the shard needs this node to take an entry beyond its room, because no delete could pass it."""
+        """Return True if the shard needs this node to accept an entry that exceeds its room.
+
+        Otherwise the entry would block the log, including the deletes that follow it.
+        """
         others = [name for name in replica.raft.voters if name != self._me and self._detector.routable(name)]
         if not is_committed:
             others = [name for name in others if self.has_room(name)]
@@ -330,7 +335,7 @@ class Space(Subsystem):
         self._on_too_large()
         replica.raft.on_disk_full(True)
 
-    # ---- pending eventual writes (`shard.space_budget.Room`) -----------------------------------------------------------------
+    # ---- pending eventual writes (`shard.space_budget.Room`) -----------------------------------------------
 
     def _step_eventual(self) -> None:
         self._sequencing_bytes = 0
@@ -342,15 +347,17 @@ class Space(Subsystem):
                     self._driver.wake(shard)  # Its writes may have been waiting for room.
         can_flush = not (self.has_flush_failed or self._has_unusable_pages)
         flush_bytes = 2 * self._flush_size_bytes_max() - self._flush_cost_bytes() if can_flush else 0
-        # A write is logged when it is held and again in its entry. A log that is full of uncommitted entries cannot be cut.
+        # A write is logged twice: when it becomes pending, and in its entry. A WAL that is full of
+        # uncommitted entries cannot be truncated.
         log_bytes = (self._log.room_bytes - self.storage.segment_size_bytes // 2) // 4
         self._step_room_bytes = min(flush_bytes, log_bytes)
 
     def bytes_to_hold(self, shard: Shard) -> int:
         """Return how many bytes of its peers' eventual writes the shard's replica may store now.
 
-        A leader may use an eighth of the reserve for writes that it can sequence at once, and its followers a quarter.
-        Otherwise nodes that are full of pending writes would wait for each other, and clients would find no key to delete.
+        A leader may use an eighth of the reserve for writes that it can sequence at once, and its followers a
+        quarter. Otherwise nodes that are full of pending writes would wait for each other, and clients would
+        find no key to delete.
         """
         replica = self._driver.replicas[shard]
         room_bytes = self.headroom_bytes
@@ -366,7 +373,7 @@ class Space(Subsystem):
         self._step_room_bytes -= size_bytes
 
     def bytes_to_sequence(self, shard: Shard) -> int:
-        """Return how many bytes of eventual writes a majority of the shard has room for. The leader already holds them."""
+        """Return how many bytes of the leader's pending writes a majority of the shard has room for."""
         raft = self._driver.replicas[shard].raft
         rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
         room_bytes = min(rooms.values())
@@ -387,7 +394,7 @@ class Space(Subsystem):
             if name in self._peer_room_bytes:
                 self._peer_room_bytes[name] -= size_bytes
 
-    # ---- admission --------------------------------------------------------------------------------------------------
+    # ---- admission -----------------------------------------------------------------------------------------
 
     def admit(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
         """Check that there is room for a write of `size_bytes`.
@@ -405,7 +412,8 @@ class Space(Subsystem):
             if self.is_full:
                 if self.majority_has_room(replica):
                     raise Unavailable(
-                        f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again"
+                        f"{self._me} is full, but the other replicas of shard {replica.shard} are not; "
+                        "try again"
                     )
                 raise NoSpace(
                     self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes
@@ -413,7 +421,8 @@ class Space(Subsystem):
             if not self.majority_has_room(replica):
                 full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
                 raise NoSpace(
-                    f"shard {replica.shard}: no majority of its replicas has room (full: {full}). {STILL_WORKS}. "
+                    f"shard {replica.shard}: no majority of its replicas has room (full: {full}). "
+                    f"{STILL_WORKS}. "
                     "Delete keys, or give those nodes more space; kvctl status shows their limits",
                     shard=replica.shard,
                 )
@@ -422,7 +431,8 @@ class Space(Subsystem):
                 self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN
             ):
                 raise NoSpace(
-                    f"{self._me} is full and has used half of its reserve: it only accepts deletes of existing keys"
+                    f"{self._me} is full and has used half of its reserve: "
+                    "it only accepts deletes of existing keys"
                 )
         if self.is_flush_behind():
             raise Overloaded(
@@ -431,50 +441,54 @@ class Space(Subsystem):
 
     def _explain(self) -> str:
         capacity = self.capacity
-        found = (
+        message = (
             f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
         )
-        found += mib(capacity.limit_bytes)
+        message += mib(capacity.limit_bytes)
         advice = (
             "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
         )
         if capacity.is_too_small:
             storage = self.storage
             return (
-                f"{found}, because the log takes twice storage.segment_size_bytes ({mib(storage.segment_size_bytes)}) and the "
+                f"{message}, because the WAL takes twice storage.segment_size_bytes "
+                f"({mib(storage.segment_size_bytes)}) and the "
                 f"ballast takes storage.ballast_size_bytes ({mib(storage.ballast_size_bytes)}). "
                 f"Lower those settings, or {advice}"
             )
         if self._has_unusable_pages and self.used_bytes < capacity.limit_bytes:
-            found += f", but its file has grown to {mib(self.usage.file_bytes)} because its free pages cannot be reused"
+            message += (
+                f", but its file has grown to {mib(self.usage.file_bytes)} "
+                "because its free pages cannot be reused"
+            )
             advice = f"end running backups, run kvctl node compact, or {advice}"
         elif self.has_flush_failed:
-            found += ", but its last flush did not fit"
+            message += ", but its last flush did not fit"
         elif self._pinned_log_bytes:
-            found += (
-                f", but its log takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
+            message += (
+                f", but its WAL takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
             )
-        return f"{found}. {STILL_WORKS}. Delete keys, or {advice}"
+        return f"{message}. {STILL_WORKS}. Delete keys, or {advice}"
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
         """Raise `OutOfSpace` unless a snapshot of at least `size_bytes` leaves half of the reserve."""
         size_bytes_max = self._snapshot_bytes_max()
         if self.used_bytes + size_bytes > size_bytes_max and not self._will_fit(replica, sender):
             raise OutOfSpace(
-                f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, which leaves no room for a snapshot "
-                f"of shard {replica.shard}"
+                f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, "
+                f"which leaves no room for a snapshot of shard {replica.shard}"
             )
 
     @property
     def is_short_for_snapshots(self) -> bool:
-        """Return True if snapshots must be staged one at a time."""
+        """True if snapshots must be staged one at a time."""
         return self.is_full or self._driver.time() < self._stuck_until
 
     def _snapshot_bytes_max(self) -> int:
         return self.capacity.size_bytes - self.capacity.reserve_bytes // 2
 
     def _will_fit(self, replica: Replica, sender: NodeName) -> bool:
-        """Return True if a snapshot replaces rows, whose size is unknown, and everything that its sender holds would fit."""
+        """Return True if a snapshot replaces rows, whose size is unknown, and all its sender's data fits."""
         return (
             replica.applied > 0
             and sender in self._peers
@@ -487,26 +501,26 @@ class Space(Subsystem):
             self._disk.release_ballast()
         self._stuck_until = self._driver.time() + REFUSAL_TIME
 
-    # ---- flushes and the ballast ------------------------------------------------------------------------------------
+    # ---- flushes and the ballast ---------------------------------------------------------------------------
 
     def _flush_cost_bytes(self) -> int:
-        """Estimate the free space that a flush needs: LMDB copies each page that it changes, also for a delete."""
+        """Estimate the free space that a flush needs. LMDB copies each page it changes, even to delete."""
         tables = self._tables.values()
         copied_bytes = min(self.usage.used_bytes, self.usage.page_bytes * sum(map(len, tables)))
-        return copied_bytes + sum(table.size_bytes for table in tables) + self._unflushed_held_bytes
+        return copied_bytes + sum(table.size_bytes for table in tables) + self._unflushed_pending_bytes
 
     def _flush_size_bytes_max(self) -> int:
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
-        # Pages that a commit frees can be reused only two commits later, and the log may hold half of the reserve.
+        # Freed pages become reusable only two commits later, and the WAL may occupy half of the reserve.
         return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
 
     def rows_per_shard_max(self, count: int) -> int:
-        """Return `count`, or less if a flush could not copy a page for that many scattered rows in every shard."""
+        """Return `count`, or less if a flush could not copy a page for that many rows in every shard."""
         row_bytes = self.usage.page_bytes * len(self._tables)
         return min(count, max(1, self._flush_size_bytes_max() // row_bytes)) if row_bytes else count
 
     def wants_flush(self, logged_bytes: int) -> bool:
-        """Return True if a flush should start early. `logged_bytes` is how much the log has grown since the last one."""
+        """Return True if a flush should start early. `logged_bytes` is the WAL's growth since the last."""
         if logged_bytes > 0 and self._log.is_short:
             return True
         return max(self._flush_cost_bytes(), logged_bytes) > self._flush_size_bytes_max()
@@ -516,7 +530,7 @@ class Space(Subsystem):
         return not self.has_flush_failed and self._flush_cost_bytes() > 3 * self._flush_size_bytes_max()
 
     def _wants_ballast(self) -> bool:
-        """Return True if the ballast was released, and can be taken back without starving the log or a flush."""
+        """Return True if the ballast is released and can be restored without starving the WAL or a flush."""
         usage = self.disk_usage
         is_needed = self.report.is_stuck or self.has_flush_failed or self.is_compacting or self._log.is_short
         if is_needed or BALLAST_NAME in usage.sizes or not self.storage.ballast_size_bytes:

@@ -1,4 +1,4 @@
-"""Tasks that nobody awaits: held while they run, as asyncio does not, and ended together."""
+"""A group of background tasks that are stopped together."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from typing import Any
 
 
 class BackgroundTasks:
-    """Of one owner, which stops them."""
+    """Keeps strong references to running tasks, which asyncio does not do, until their owner stops them."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None] | None = None
     ) -> None:
-        """`on_error` is told what a task failed with; without it, asyncio logs that."""
+        """Create an empty group. `on_error` receives a task's exception. Without it, asyncio logs it."""
         self._loop = loop
         self._on_error = on_error
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.closed = False
-        """Whether none is started any more."""
+        """True once the group accepts no new tasks."""
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def start(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any] | None:
-        """Runs a coroutine; after the end of all, nothing."""
+        """Run a coroutine in a new task. If the group is closed, discard the coroutine and return None."""
         if self.closed:
             coroutine.close()
             return None
@@ -40,12 +40,12 @@ class BackgroundTasks:
             self._on_error(error)
 
     async def stop(self) -> None:
-        """Cancels all, and waits until they have ended."""
+        """Close the group, cancel all tasks and wait for them."""
         for task in self._tasks:
             task.cancel()
         await self.finish()
 
     async def finish(self) -> None:
-        """Starts none any more, and waits for those that run."""
+        """Close the group and wait for the running tasks."""
         self.closed = True
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,4 +1,4 @@
-"""Waiting on the event loop: always until a time at the latest, and with everything undone afterwards, however it ends."""
+"""Waits with deadlines. Each one removes its timer and registrations however it ends."""
 
 from __future__ import annotations
 
@@ -15,7 +15,12 @@ T = TypeVar("T")
 
 
 class Timer:
-    """Calls back at `when`, unless the block has ended by then: `with Timer(loop, when, event.set): await event.wait()`."""
+    """A context manager that runs a callback at `when`, unless the block has exited by then.
+
+    Example:
+        with Timer(loop, when, event.set):
+            await event.wait()
+    """
 
     __slots__ = ("_handle",)
 
@@ -25,21 +30,21 @@ class Timer:
         self._handle = loop.call_at(when, callback, *args)
 
     def __enter__(self) -> None:
-        """The timer runs since it was made."""
+        """Do nothing, because the constructor has already started the timer."""
 
     def __exit__(self, *error: object) -> None:
         self._handle.cancel()
 
 
-async def wait_for_outcome(future: asyncio.Future[T], until: Seconds, late: Callable[[], object]) -> T:
-    """What is delivered to the future; at `until` that is what `late` makes: an error to raise, or a result."""
-    with Timer(future.get_loop(), until, _deliver_late, future, late):
+async def wait_for_outcome(future: asyncio.Future[T], until: Seconds, on_timeout: Callable[[], object]) -> T:
+    """Await `future`. At `until`, resolve it with the result or `KvnodeError` that `on_timeout` returns."""
+    with Timer(future.get_loop(), until, _resolve_on_timeout, future, on_timeout):
         return await future
 
 
-def _deliver_late(future: asyncio.Future[T], late: Callable[[], object]) -> None:
+def _resolve_on_timeout(future: asyncio.Future[T], on_timeout: Callable[[], object]) -> None:
     if not future.done():
-        resolve(future, late())
+        resolve(future, on_timeout())
 
 
 async def wait_for_change(
@@ -48,21 +53,30 @@ async def wait_for_change(
     shards: Sequence[ShardWaiters],
     *kinds: Callable[[ShardWaiters, object], None],
 ) -> None:
-    """Waits until one of the shards has news of these kinds (`ShardWaiters.for_change`, …), or until the time has come; raises
-    `Unavailable` when this node stops."""
-    for waits in shards:
+    """Wait until one of the shards signals a change, or until the deadline.
+
+    Args:
+        future: A new future to wait on.
+        until: The deadline, in event loop time.
+        shards: The waiter lists of the shards.
+        kinds: The methods that register for each kind of change, such as `ShardWaiters.for_change`.
+
+    Raises:
+        Unavailable: This node is stopping.
+    """
+    for waiters in shards:
         for register in kinds:
-            register(waits, future)
+            register(waiters, future)
     try:
         with Timer(future.get_loop(), until, resolve, future, None):
             await future
     finally:
-        for waits in shards:
-            waits.forget(future)
+        for waiters in shards:
+            waiters.forget(future)
 
 
 async def wait_for_event(event: asyncio.Event, until: Seconds) -> None:
-    """Or until the time has come."""
+    """Wait until the event is set or the deadline passes. A timeout is not an error."""
     with suppress(TimeoutError):
         async with asyncio.timeout_at(until):
             await event.wait()

@@ -1,4 +1,4 @@
-"""What waits for the outcome of something in the core: futures, and collectors of several outcomes."""
+"""Delivers results from the protocol cores to waiters, such as futures."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ T = TypeVar("T")
 
 
 class Waiter(Protocol):
-    """Anything that can take one outcome, or has been abandoned."""
+    """An object that accepts one result or exception, like a future. It may have been abandoned."""
 
     def done(self) -> bool: ...
     def set_result(self, result: Any, /) -> None: ...
     def set_exception(self, exception: Any, /) -> None: ...
 
 
-def resolve(token: Any, outcome: object) -> None:
-    """Hands an outcome to whoever waits; nobody may be waiting any more."""
-    if token is None or token.done():
+def resolve(waiter: Any, outcome: object) -> None:
+    """Complete a waiter, unless it is None or done. A `KvnodeError` is delivered as an exception."""
+    if waiter is None or waiter.done():
         return
     if isinstance(outcome, KvnodeError):
-        token.set_exception(outcome)
+        waiter.set_exception(outcome)
     else:
-        token.set_result(outcome)
+        waiter.set_result(outcome)
 
 
 class Collector(Generic[T]):
-    """A token that takes several results and hands them over together: peers' requests are answered, they do not fail."""
+    """A waiter that gathers `count` results for a peer's request. Those results are never exceptions."""
 
-    __slots__ = ("_missing", "_results", "_whole")
+    __slots__ = ("_missing", "_on_complete", "_results")
 
-    def __init__(self, count: int, whole: Callable[[list[T]], None]) -> None:
-        """`whole` gets them in the order of their arrival; at once if there are none."""
+    def __init__(self, count: int, on_complete: Callable[[list[T]], None]) -> None:
+        """Create a collector. `on_complete` gets the results in arrival order, at once if `count` is 0."""
         self._results: list[T] = []
         self._missing = count
-        self._whole = whole
+        self._on_complete = on_complete
         if not count:
-            whole([])
+            on_complete([])
 
     def done(self) -> bool:
-        """Whether nobody waits any more."""
+        """Return False, because a collector is never abandoned."""
         return False
 
     def set_result(self, result: T, /) -> None:
-        """One more result."""
+        """Add a result, and call `on_complete` if it is the last one."""
         self._results.append(result)
         self._missing -= 1
         if not self._missing:
-            self._whole(self._results)
+            self._on_complete(self._results)

@@ -1,7 +1,7 @@
-"""What one write of the log will make durable, and what may be said afterwards.
+"""A batch of WAL records, and the responses that must wait until it is durable.
 
-When the disk has no room for entries it still takes terms, votes and what the node remembers of itself (the log keeps a
-reserve for them): `set_aside` takes a batch apart, so that a full disk stops writes and not elections or clocks.
+The WAL keeps a reserve for terms, votes and node records. When entries no longer fit, `WalBatch.set_aside`
+splits the batch, so that a full disk stops writes but not elections or the clock.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvnode.types import Index, Shard
 
 
 class WalBatch:
-    """Records in order, and who waits for them."""
+    """The records of one WAL write, in order, and everything that waits for them."""
 
     __slots__ = ("accepted", "answers", "marks", "records", "tokens")
 
@@ -27,41 +27,46 @@ class WalBatch:
         self.answers: list[Answer] = []
         self.accepted: list[Reply] = []
         self.tokens: list[tuple[Record, Any]] = []
-        """Of single records: who waits for each."""
+        """The waiters for individual records."""
 
     def ends(self) -> list[tuple[Shard, Index, int]]:
-        """Of each shard: its last entry's index, and the last sequence of this node's own eventual writes; 0 for none."""
+        """Return each shard with its last entry index and this node's last eventual sequence number.
+
+        Either number is 0 if the batch has no such record.
+        """
         ends = []
-        for replica, mark in self.marks:
+        for replica, position in self.marks:
             own = 0
-            for node, incarnation, sequence in mark.eventual:
+            for node, incarnation, sequence in position.eventual:
                 if node == replica.me.node and incarnation == replica.me.incarnation:
                     own = max(own, sequence)
-            ends.append((replica.shard, mark.index, own))
+            ends.append((replica.shard, position.index, own))
         return ends
 
     def set_aside(self, later: WalBatch) -> WalBatch:
-        """What of this batch needs no room for entries; the rest goes behind what `later` has.
+        """Append the entries and eventual writes to `later`, and return a batch with the remainder.
 
-        An answer of a shard whose entries wait must wait with them (invariant 1), except a vote: it promises a term
-        and nothing about entries.
+        If a shard's entries are deferred, its responses must be deferred too (invariant 1). Votes are the
+        exception, because a vote promises only a term and nothing about entries.
         """
-        now = WalBatch()
+        immediate = WalBatch()
         for record in self.records:
-            (later if _is_large(record) else now).records.append(record)
-        for replica, mark in self.marks:
-            if mark.hard_term:
-                now.marks.append((replica, DurableMark(0, 0, mark.hard_term, ())))
-            if mark.index or mark.eventual:
-                later.marks.append((replica, DurableMark(mark.index, mark.term, 0, mark.eventual)))
+            (later if _is_large(record) else immediate).records.append(record)
+        for replica, position in self.marks:
+            if position.hard_term:
+                immediate.marks.append((replica, DurableMark(0, 0, position.hard_term, ())))
+            if position.index or position.eventual:
+                later.marks.append(
+                    (replica, DurableMark(position.index, position.term, 0, position.eventual))
+                )
         waiting = dict.fromkeys(_shard_of(record) for record in later.records)
         for answer in self.answers:
             is_vote = isinstance(answer.message, election_pb2.RequestVoteResponse)
-            (now if is_vote or answer.message.shard not in waiting else later).answers.append(answer)
-        for record, token in self.tokens:
-            (later if _is_large(record) else now).tokens.append((record, token))
+            (immediate if is_vote or answer.message.shard not in waiting else later).answers.append(answer)
+        for record, waiter in self.tokens:
+            (later if _is_large(record) else immediate).tokens.append((record, waiter))
         later.accepted.extend(self.accepted)
-        return now
+        return immediate
 
 
 def _is_large(record: Record) -> bool:

@@ -1,4 +1,4 @@
-"""Threads for what blocks: one for the log, one for the store. The simulator has a worker of its own."""
+"""Worker threads for blocking I/O. A node has one for the WAL and one for the store."""
 
 from __future__ import annotations
 
@@ -15,20 +15,23 @@ R = TypeVar("R")
 
 
 class Worker(Protocol):
-    """Runs functions one after the other, away from the event loop."""
+    """Runs functions one at a time, off the event loop. The simulator has its own implementation."""
 
     def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[R]:
-        """The future of its result; functions run in the order of submission."""
+        """Queue a function and return a future for its result. Functions run in submission order."""
         ...
 
     def close(self) -> None:
-        """Waits for what was submitted."""
+        """Wait for the submitted functions, and stop the worker."""
         ...
 
 
 class ThreadWorker:
-    """One thread. (`ThreadPoolExecutor` takes four times as long to hand a function over and its result back, which each write
-    of the log does.)"""
+    """A `Worker` with one thread.
+
+    Every WAL write makes a round trip to this thread, which takes four times as long with
+    `ThreadPoolExecutor`.
+    """
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -37,7 +40,7 @@ class ThreadWorker:
         self._thread.start()
 
     def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[R]:
-        """See `Worker.submit`."""
+        """Queue a function for the thread, and return a future for its result."""
         future: asyncio.Future[R] = self._loop.create_future()
         self._jobs.put((future, partial(function, *args, **kwargs)))
         return future
@@ -51,17 +54,17 @@ class ThreadWorker:
                 result = function()
             except BaseException as raised:
                 error = raised
-            with contextlib.suppress(RuntimeError):  # The loop is closed: nobody waits.
-                self._loop.call_soon_threadsafe(_tell, future, result, error)
-            del job, future, function, result, error  # (Not until the next one comes.)
+            with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing awaits the result.
+                self._loop.call_soon_threadsafe(_complete, future, result, error)
+            del job, future, function, result, error  # Do not retain these while waiting for the next job.
 
     def close(self) -> None:
-        """See `Worker.close`."""
+        """Wait for the submitted functions, and join the thread."""
         self._jobs.put(None)
         self._thread.join()
 
 
-def _tell(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+def _complete(future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
     if future.cancelled():
         return
     if error is not None:

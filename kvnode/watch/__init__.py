@@ -1,1 +1,1 @@
-"""Watches: from a shard's latest events (`shard/event_buffer`) to the streams of those who follow them. See docs/watch.md."""
+"""Streams key changes from the shards' event buffers to watching clients. See docs/watch.md."""

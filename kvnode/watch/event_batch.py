@@ -1,4 +1,4 @@
-"""What a watch is sent next of one shard, who has it, and how much of the event loop's time that may take."""
+"""Batches of watch events, the interface of their sources, and the time budget for producing them."""
 
 from __future__ import annotations
 
@@ -11,59 +11,64 @@ from kvnode import limits
 from kvnode.shard.event_buffer import Event
 
 TURN_US: Final = 4_000
-"""What all watches of a node get of one turn of the event loop, so that heartbeats and writes pass. Work is counted, not timed:
-the simulator then takes the same turns."""
+"""The microseconds that all watches may use per loop iteration, so that heartbeats and writes proceed.
+
+The cost is estimated instead of measured, so that the simulator schedules the work the same way.
+"""
 VISIT_US = 3
 ENCODE_US = 10
 RESPONSE_US = 25
 LOOK_US = 0.3
-"""About what it takes to ask a reader, to encode an event, to send a response, and to pass over an event or a deleted row."""
+"""The estimated microseconds to poll a reader, encode an event, send a response, and skip an event or row."""
 LOOKS_MAX = 2_000
-"""Events or rows that are looked at for one page."""
+"""The maximum number of events or rows that are examined for one batch."""
 
 
 @dataclass(slots=True)
 class Budget:
-    """What is left of a turn."""
+    """The time that watches may still use in this loop iteration."""
 
     left_us: float = TURN_US
 
 
 @dataclass(slots=True, eq=False)
 class EventBatch:
-    """A serialized `WatchResponse` without what differs from one caller, and one moment, to the next: protobuf joins messages
-    by concatenation, so the page is encoded once for all who get it."""
+    """A serialized `WatchResponse` without the fields that vary by client or over time.
+
+    Protobuf merges concatenated messages, so a batch is encoded once for all its receivers, and the varying
+    fields are appended for each one.
+    """
 
     data: bytes
     count: int = 0
-    """Its events or rows."""
+    """The number of events or rows."""
     events: Sequence[Event] = ()
-    """Those that were applied on this node."""
+    """The events, if they were applied on this node."""
     was_sent: bool = False
 
 
 class Reader(Protocol):
-    """Where the pages of one watch in one shard come from: a `Watcher`, or a `Relay`."""
+    """The source of batches for one watch in one shard: a `Watcher` or a `WatchProxy`."""
 
     @property
     def has_news(self) -> bool:
-        """Whether `read` has something to do. When that comes about the reader says so."""
+        """True if `read` has work to do. The reader calls its `wake` callback when this becomes true."""
 
     def read(self, budget: Budget) -> EventBatch | None:
-        """The next page; None: not yet. Raises `KvnodeError` where the watch cannot go on."""
+        """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
 
     def mark(self) -> EventBatch | None:
-        """What has been read so far, as a MARK."""
+        """Return a progress notification for the position that has been read, if there is one."""
 
-    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
-        """Adds what holds for the page now, right after it was read."""
+    def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
+        """Add the fields that vary over time to `header`. Call this right after reading the batch."""
 
     def close(self) -> None:
-        """Nobody reads any more."""
+        """Release the reader's resources."""
 
 
 def is_full(count: int, size_bytes: int) -> bool:
-    """Whether a page of `count` events ends before the next one, with which it would have that size."""
+    """Return True if a batch of `count` events has no room for one that would bring it to `size_bytes`."""
     return count >= limits.WATCH_PAGE_EVENTS_MAX or (
         count > 0 and size_bytes > limits.WATCH_PAGE_SIZE_BYTES_MAX
     )

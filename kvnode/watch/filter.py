@@ -1,4 +1,4 @@
-"""Which events a watch wants, and how they are shown to it; pure. Watches with equal filters get the same bytes."""
+"""Selects and encodes the events of a watch. Watches with equal filters receive identical bytes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ UNCHANGED = kv_pb2.EVENT_KIND_UNCHANGED
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """The keys of [start, end), `end` None: without a bound; the rest as in `WatchRequest`."""
+    """The key range and options of a watch.
+
+    The range is [start, end), and it is unbounded if `end` is None. See `WatchRequest` for the options.
+    """
 
     start: bytes
     end: bytes | None
@@ -35,7 +38,7 @@ class Filter:
 
     @classmethod
     def of(cls, request: kv_pb2.WatchRequest) -> Filter:
-        """Of a checked request."""
+        """Return the filter of a validated request."""
         bounds = kv_pb2.RangeRequest(prefix=request.prefix, start=request.start, end=request.end)
         start, end = (request.key, request.key + b"\0") if request.key else range_bounds(bounds)
         tentative = request.consistency == kv_pb2.CONSISTENCY_EVENTUAL
@@ -55,35 +58,36 @@ class Filter:
 
     @property
     def stem(self) -> bytes:
-        """What all its keys begin with."""
+        """A prefix that all keys in the range share."""
         start = self.start
         end = self.end
         if end is None:
             return b""
-        # (The keys below "ab" begin with "aa" at most.)
+        # `end` is exclusive: the keys below "ab" begin with "aa" at most.
         last = end[:-1] + bytes([end[-1] - 1]) if end[-1] else end[:-1]
         length = min(len(start), len(last))
         return start[: next((at for at in range(length) if start[at] != last[at]), length)]
 
     def has(self, key: bytes) -> bool:
-        """Whether the key is one of its."""
+        """Return True if the key is in the range."""
         return self.start <= key and (self.end is None or key < self.end)
 
     def wants(self, event: Event) -> bool:
-        """Whether the event is told."""
+        """Return True if the watch receives the event."""
         if not self.has(event.key) or (kind := _kind_of(event)) not in self.kinds:
             return False
         if kind == DELETE and event.old is None:
-            # Deleting an absent key is no event, but who was told of it as tentative must hear what became of it.
+            # Deleting an absent key is normally no event. But a client that received the delete as tentative
+            # must learn its outcome.
             return self.tentative and event.source.cause == EVENTUAL
         return not self.not_writer or _writer_of(event.source) != self.not_writer
 
     def show_event(
-        self, into: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str
+        self, response: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str
     ) -> kv_pb2.WatchEvent:
-        """Adds an event to a response; one without a position is tentative."""
+        """Add an event to a response. An event without a position is tentative."""
         source = event.source
-        shown = into.events.add(
+        encoded = response.events.add(
             kind=_kind_of(event),
             place=event.place,
             ordinal=event.position & WHOLE,
@@ -91,24 +95,24 @@ class Filter:
             traceparent=source.traceparent,
             writer=_writer_of(source),
         )
-        self._show(shown.item, event.key, decode_version(event.row))
+        self._fill_item(encoded.item, event.key, decode_version(event.row))
         if source.cause == EVENTUAL:
-            shown.operation_id = f"{shard}.{source.name}{operation_suffix}"
-            shown.item.tentative = not event.position
+            encoded.operation_id = f"{shard}.{source.name}{operation_suffix}"
+            encoded.item.tentative = not event.position
         elif source.name:
-            shown.transaction_id = source.name
+            encoded.transaction_id = source.name
         if event.lost is not None:
-            shown.reason, shown.superseded_by = event.lost
+            encoded.reason, encoded.superseded_by = event.lost
         if self.previous and event.old is not None:
-            self._show(shown.previous, event.key, event.old)
-        return shown
+            self._fill_item(encoded.previous, event.key, event.old)
+        return encoded
 
-    def show_row(self, into: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
-        """Adds a row to a response; without its value if the caller knows that."""
-        shown = into.events.add(kind=UNCHANGED if is_known else PUT, place=version.place)
-        self._show(shown.item, key, version, is_known)
+    def show_row(self, response: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
+        """Add a snapshot row to a response. If the client already has this version, omit the value."""
+        encoded = response.events.add(kind=UNCHANGED if is_known else PUT, place=version.place)
+        self._fill_item(encoded.item, key, version, is_known)
 
-    def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:
+    def _fill_item(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:
         item.key = key
         item.revision = version.revision
         item.hlc = version.hlc
@@ -119,7 +123,8 @@ class Filter:
             if not (self.keys_only or is_known):
                 item.value = version.value
         if self.text:
-            item.key_text, item.value_text = key.decode(errors="replace"), item.value.decode(errors="replace")
+            item.key_text = key.decode(errors="replace")
+            item.value_text = item.value.decode(errors="replace")
 
 
 def _kind_of(event: Event) -> Any:

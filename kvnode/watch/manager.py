@@ -1,6 +1,6 @@
-"""All watches of a node: who feeds each, whose turn it is, and how much history is kept.
+"""Manages a node's watches: opens their readers, schedules their streams, and evicts buffered events.
 
-Invariant 21: watches are bounded in number and memory, and get a bounded share of each turn of the event loop.
+Invariant 21: watches are bounded in number and memory, and get a bounded share of each loop iteration.
 """
 
 from __future__ import annotations
@@ -37,10 +37,13 @@ from kvnode.watch.watcher_group import WatcherGroup
 
 logger = structlog.get_logger(__name__)
 
-OPEN_WITHIN: Seconds = 2.5
-"""An election fits in, and the caller hears why it failed before it takes the silence for a dead node."""
+OPEN_TIMEOUT: Seconds = 2.5
+"""The timeout for opening a watch.
+
+It allows for an election, and lets the client receive the error before it considers the node dead.
+"""
 OPENING_PER_SHARD_MAX = 32
-"""Watches that ask a shard's leader at once; the others wait for them."""
+"""The number of watches per shard that may be opening at once, since each may call the leader."""
 
 
 class WatchManager(Subsystem):
@@ -63,46 +66,50 @@ class WatchManager(Subsystem):
         self.clock = self._driver.times.clock
         self.history_size_bytes_max = history_size_bytes
         self.streams: dict[Stream, None] = {}
-        self.count = self.events_sent = self.resyncs = 0
-        """Subscriptions now; events and rows ever sent; how often a watch got the rows for want of history."""
+        self.count = 0
+        """The number of open subscriptions."""
+        self.events_sent = 0
+        """The total number of events and rows sent."""
+        self.resyncs = 0
+        """The number of times that a watch was sent a snapshot because its events were unavailable."""
         self.ended = Counter[str]()
         self.delays = Histogram()
-        """From apply to sending, without what callers are to blame for."""
+        """The microseconds from applying an event to sending it, without delays that the client caused."""
         self._on_traced = on_traced
-        self._audiences: dict[Shard, WatcherGroup] = {}
+        self._watcher_groups: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
         self._count_by_user = Counter[str]()
         self._is_scheduled = False
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
-        self._gates: dict[Shard, asyncio.Semaphore] = defaultdict(
+        self._open_slots: dict[Shard, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX)
         )
         self._feeds = WatchMultiplexer(transport.watch, self._other_replicas, self.loop.time, rng)
 
     def stream(self, user: str = "") -> Stream:
-        """For a call. Raises `Unavailable`."""
+        """Create the stream for a `Watch` call. Raise `Unavailable` if this node is not serving."""
         self._local.intake.check_serving()
         stream = Stream(self, user)
         self.streams[stream] = None
         return stream
 
     def end_streams(self) -> None:
-        """This node stops."""
+        """End all streams with `Unavailable`, because this node is stopping."""
         for stream in list(self.streams):
             stream.close(Unavailable(f"{self._router.me} is stopping; resume the watch at another node"))
         self._feeds.close()
 
     async def stop(self) -> None:
-        """The same, and waits for its tasks."""
+        """End all streams, and cancel the watches that are still opening."""
         self.end_streams()
         await self._tasks.stop()
 
-    # ---- who feeds a watch ------------------------------------------------------------------------------------------
+    # ---- subscriptions -------------------------------------------------------------------------------------
 
     def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
-        """The shards of a watch. Raises `Overloaded`, `Unavailable`."""
+        """Check a new watch against the limits and return its shards. Raise `Overloaded` or `Unavailable`."""
         self._local.intake.check_serving()
         shard_map = self._router.map
         if request.HasField("shard"):
@@ -118,95 +125,101 @@ class WatchManager(Subsystem):
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
             count_max += count_max // 10
             size_max += size_max // 10
-        limits.admit(self.count + len(shards), count_max, "watches of shards run", node=self._router.me)
+        limits.admit(self.count + len(shards), count_max, "shard watches are open", node=self._router.me)
         size = self._requests_size_bytes + request.ByteSize()
-        limits.admit(size, size_max, "bytes are in the requests of watches", node=self._router.me)
+        limits.admit(size, size_max, "bytes of watch requests are in use", node=self._router.me)
         return shards
 
-    def open(self, part: Subscription) -> None:
-        """Finds it a reader, or ends its watch."""
+    def open(self, subscription: Subscription) -> None:
+        """Open the subscription's reader in the background. If that fails, its watch ends with the error."""
         self.count += 1
-        self._count_by_user[part.stream.user] += 1
-        self._requests_size_bytes += part.size_bytes
-        part.opening = self._tasks.start(self._open(part), "open a watch")
+        self._count_by_user[subscription.stream.user] += 1
+        self._requests_size_bytes += subscription.size_bytes
+        subscription.opening = self._tasks.start(self._open(subscription), "open a watch")
 
-    def close(self, part: Subscription) -> None:
-        """The reverse."""
+    def close(self, subscription: Subscription) -> None:
+        """Close the subscription's reader, and release its share of the limits."""
         self.count -= 1
-        self._count_by_user[part.stream.user] -= 1
-        self._requests_size_bytes -= part.size_bytes
-        if part.opening is not None:
-            part.opening.cancel()
-        if part.reader is not None:
-            part.reader.close()
-        part.opening = part.reader = None
+        self._count_by_user[subscription.stream.user] -= 1
+        self._requests_size_bytes -= subscription.size_bytes
+        if subscription.opening is not None:
+            subscription.opening.cancel()
+        if subscription.reader is not None:
+            subscription.reader.close()
+        subscription.opening = None
+        subscription.reader = None
 
-    def reopen(self, part: Subscription) -> bool:
-        """Its shard has moved away: it goes on from another node, unless its caller would rather go there itself."""
-        if part.request.direct or not isinstance(part.reader, Watcher):
+    def reopen(self, subscription: Subscription) -> bool:
+        """Resume a subscription whose replica has moved to another node.
+
+        Return False if it is already proxied, or if the client asked for a direct watch and will reconnect.
+        """
+        if subscription.request.direct or not isinstance(subscription.reader, Watcher):
             return False
         request = kv_pb2.WatchRequest()
-        request.CopyFrom(part.request)
-        request.resume = part.reader.token or request.resume
-        part.request = request
-        self.close(part)
-        self.open(part)
+        request.CopyFrom(subscription.request)
+        request.resume = subscription.reader.token or request.resume
+        subscription.request = request
+        self.close(subscription)
+        self.open(subscription)
         return True
 
-    async def _open(self, part: Subscription) -> None:
+    async def _open(self, subscription: Subscription) -> None:
         try:
-            async with self._gates[part.shard]:
-                part.reader = await self._reader(part)
-                part.opening = None
-            part.wake()
+            async with self._open_slots[subscription.shard]:
+                subscription.reader = await self._reader(subscription)
+                subscription.opening = None
+            subscription.wake()
         except KvnodeError as error:
-            part.opening = None
-            part.stream.end(part.number, error)
+            subscription.opening = None
+            subscription.stream.end(subscription.number, error)
         except Exception as error:
-            part.opening = None
-            _give_up(part.stream, error)
+            subscription.opening = None
+            _abort_stream(subscription.stream, error)
 
-    async def _reader(self, part: Subscription) -> Reader:
-        audience = self._audience(part.shard)
-        request = part.request
-        if audience is None:
+    async def _reader(self, subscription: Subscription) -> Reader:
+        group = self._watcher_group(subscription.shard)
+        request = subscription.request
+        if group is None:
             if request.direct:
-                raise not_here(self._router.me, part.shard)
-            return WatchProxy(self._feeds, request, part.shard, part.wake)
+                raise not_here(self._router.me, subscription.shard)
+            return WatchProxy(self._feeds, request, subscription.shard, subscription.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
-        context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline, user=part.stream.user)
+        context = RequestContext(
+            self.loop.time() + OPEN_TIMEOUT, timeline=timeline, user=subscription.stream.user
+        )
         try:
-            cursor = await open_cursor(self._router, audience, request, part.wake, context)
+            watcher = await open_cursor(self._router, group, request, subscription.wake, context)
         except KvnodeError as error:
             self._recorder.end(timeline, *outcome_of(error))
             raise
         self._recorder.end(timeline)
-        return cursor
+        return watcher
 
-    def _audience(self, shard: Shard) -> WatcherGroup | None:
-        """Of the replica that serves the shard here now. That of one which was given up is sent away."""
+    def _watcher_group(self, shard: Shard) -> WatcherGroup | None:
+        """Return the watcher group of the shard's replica, or None. End the watches of a removed replica."""
         replica = self._local.replicas.get(shard)
-        audience = self._audiences.get(shard)
-        if audience is not None and audience.replica is not replica:
-            for cursor in self._audiences.pop(shard).cursors():
-                cursor.end(not_here(self._router.me, shard))
-        if replica is not None and shard not in self._audiences:
-            self._audiences[shard] = WatcherGroup(replica)
-        return self._audiences.get(shard)
+        group = self._watcher_groups.get(shard)
+        if group is not None and group.replica is not replica:
+            for watcher in self._watcher_groups.pop(shard).cursors():
+                watcher.end(not_here(self._router.me, shard))
+        if replica is not None and shard not in self._watcher_groups:
+            self._watcher_groups[shard] = WatcherGroup(replica)
+        return self._watcher_groups.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
         others = [name for name in self._router.map.replicas[shard] if name != self._router.me]
         return dict.fromkeys(sorted(others, key=lambda name: not self._local.answers(name)), True)
 
-    # ---- turns ------------------------------------------------------------------------------------------------------
+    # ---- scheduling ----------------------------------------------------------------------------------------
 
     def on_watched(self, shard: Shard) -> None:
         """Wake the watchers of a shard that may have new events."""
-        if (audience := self._audiences.get(shard)) is not None:
-            audience.advance()
+        if (group := self._watcher_groups.get(shard)) is not None:
+            group.advance()
 
     def on_ready(self, stream: Stream) -> None:
-        """It has something to send, and its caller takes it."""
+        """Schedule a stream that has something to send and whose client is ready for it."""
         self._ready[stream] = None
         self._schedule()
 
@@ -222,64 +235,65 @@ class WatchManager(Subsystem):
             try:
                 stream.take_turn(budget)
             except Exception as error:
-                _give_up(stream, error)
+                _abort_stream(stream, error)
         self._is_scheduled = False
         self._schedule()
 
-    def on_sent(self, shard: Shard, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
-        """A page of events leaves."""
-        self.delays.record(max(0, head.waited_us - head.blocked_us))
-        if not page.was_sent:
-            page.was_sent = True
-            for event in page.events:
+    def on_sent(self, shard: Shard, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
+        """Record the delivery delay of a batch, and trace its events the first time that it is sent."""
+        self.delays.record(max(0, header.waited_us - header.blocked_us))
+        if not batch.was_sent:
+            batch.was_sent = True
+            for event in batch.events:
                 if event.source.traceparent:
-                    self._on_traced(shard, event.source.traceparent, event.at, head.blocked_us)
+                    self._on_traced(shard, event.source.traceparent, event.at, header.blocked_us)
 
-    # ---- housekeeping -----------------------------------------------------------------------------------------------
+    # ---- housekeeping --------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Ends the watches that this node can serve no more, and forgets history."""
+        """End the watches that this node can no longer serve, and evict old events."""
         self._feeds.step()
-        for shard in list(self._audiences):
-            if (audience := self._audience(shard)) is not None:
-                audience.advance()
-                audience.pages.clear()
-                self.resyncs = self.resyncs + audience.resyncs
-                audience.resyncs = 0
-                self._end_stale(audience)
-                for cursor in audience.scanning:  # (They wait while a snapshot is installed.)
-                    cursor.wake()
-        self._forget(self.history_size_bytes_max, self._not_needed)
-        self._forget(2 * self.history_size_bytes_max, lambda shard: self._driver.replicas[shard].applied)
+        for shard in list(self._watcher_groups):
+            if (group := self._watcher_group(shard)) is not None:
+                group.advance()
+                group.pages.clear()
+                self.resyncs = self.resyncs + group.resyncs
+                group.resyncs = 0
+                self._end_stale(group)
+                # Scans pause while a snapshot is installed, so they need to be woken again.
+                for watcher in group.scanning:
+                    watcher.wake()
+        self._evict(self.history_size_bytes_max, self._evictable_index)
+        self._evict(2 * self.history_size_bytes_max, lambda shard: self._driver.replicas[shard].applied)
 
-    def _end_stale(self, audience: WatcherGroup) -> None:
-        replica = audience.replica
-        staleness = audience.staleness(self.loop.time()) if audience.events.is_watched else 0.0
+    def _end_stale(self, group: WatcherGroup) -> None:
+        replica = group.replica
+        staleness = group.staleness(self.loop.time()) if group.events.is_watched else 0.0
         if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:
             error = Unavailable(
                 f"shard {replica.shard}: {self._router.me} may be {staleness:.1f} s behind its leader"
                 f"{self._local.who_is_silent(replica)}; resume the watch at another node",
                 shard=replica.shard,
             )
-            for cursor in audience.cursors():
-                if staleness > cursor.staleness_max:
-                    cursor.end(error)
+            for watcher in group.cursors():
+                if staleness > watcher.staleness_max:
+                    watcher.end(error)
 
     @property
     def history_size_bytes(self) -> int:
-        """Of all shards."""
+        """The total size of the event buffers of all shards."""
         return sum(replica.machine.events.size_bytes for replica in self._driver.replicas.values())
 
-    def _not_needed(self, shard: Shard) -> Index:
-        scanning = self._audiences[shard].scanning if shard in self._audiences else ()
+    def _evictable_index(self, shard: Shard) -> Index:
+        scanning = self._watcher_groups[shard].scanning if shard in self._watcher_groups else ()
         replica = self._driver.replicas[shard]
         positions = (
-            cursor.position for cursor in scanning if replica.machine.events.reaches(cursor.position)
+            watcher.position for watcher in scanning if replica.machine.events.reaches(watcher.position)
         )
         return min(map(complete, positions), default=replica.applied)
 
-    def _forget(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
-        """The shard that has most gives first, and none of its equal share."""
+    def _evict(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
+        """Evict events down to `size_bytes_max`, largest buffer first. Each shard keeps its equal share."""
         replicas = self._driver.replicas
         excess = self.history_size_bytes - size_bytes_max
         if excess > 0:
@@ -289,7 +303,7 @@ class WatchManager(Subsystem):
                 excess -= events.forget(min(excess, spare), up_to(replica.shard))
 
 
-def _give_up(stream: Stream, error: Exception) -> None:
-    """Watches only read: a defect that one caller's request brings out ends its stream, and not the node."""
+def _abort_stream(stream: Stream, error: Exception) -> None:
+    """End a stream after an unexpected exception. Watches only read, so the node can keep running."""
     logger.error("unexpected exception in a watch", exc_info=error)
     stream.close(KvnodeError(f"Unexpected {type(error)}: {error}"))

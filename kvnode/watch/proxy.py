@@ -1,6 +1,7 @@
-"""A watch of a shard that is not on this node: the node watches a replica as the SDK would, and passes the responses on.
+"""Proxies a watch of a shard that has no replica on this node.
 
-It grants credit for what its own caller has read, so that a slow one holds up the replica's cursor and fills no memory here.
+The node watches a replica as the SDK would, and passes the responses on. It grants credit only for what its
+own client has read, so a slow client pauses the remote watcher instead of using memory here.
 """
 
 from __future__ import annotations
@@ -21,21 +22,25 @@ MARK = kv_pb2.WATCH_STATE_MARK
 
 
 class WatchProxy:
-    """A `Reader`, and the `Sink` of its feed."""
+    """A `Reader` that is fed by a watch on another node, for which it acts as the `Sink`."""
 
     def __init__(
-        self, feeds: WatchMultiplexer, request: kv_pb2.WatchRequest, shard: Shard, wake: Callable[[], None]
+        self,
+        multiplexer: WatchMultiplexer,
+        request: kv_pb2.WatchRequest,
+        shard: Shard,
+        wake: Callable[[], None],
     ) -> None:
-        self._feeds = feeds
+        self._feeds = multiplexer
         self._wake = wake
         self._unread: deque[kv_pb2.WatchResponse] = deque()
         self._served: kv_pb2.Served | None = None
-        """Up to where it has been read."""
+        """The position up to which the client has read."""
         self._error: KvnodeError | None = None
-        self._feed = feeds.add(request, shard, CREDIT, self, is_patient=False)
+        self._shard_watch = multiplexer.add(request, shard, CREDIT, self, is_patient=False)
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
-        """See `Sink`. Its caller gets marks at its own pace."""
+        """Queue a response. Progress notifications after the first are left to the client's own interval."""
         if response.state != MARK or (self._served is None and not self._unread):
             self._unread.append(response)
             self._wake()
@@ -43,41 +48,41 @@ class WatchProxy:
             self._served = response.served
 
     def on_error(self, error: KvError) -> None:
-        """See `Sink`."""
+        """Record the error that ended the remote watch. `read` raises it after the queued responses."""
         self._error = rebuilt(error.reason, error.message, error.metadata)
         self._wake()
 
     @property
     def has_news(self) -> bool:
-        """See `Reader`."""
+        """True if a response or an error is waiting."""
         return bool(self._unread) or self._error is not None
 
     def read(self, budget: Budget) -> EventBatch | None:
-        """See `Reader`."""
+        """Return the oldest queued response, and grant the remote watch credit for it."""
         if not self._unread and self._error is not None:
             raise self._error
         response = kv_pb2.WatchResponse()
-        response.CopyFrom(self._unread.popleft())  # (Equal watches have got the same one.)
-        self._feeds.on_read(self._feed, response.cost)
+        response.CopyFrom(self._unread.popleft())  # Copy the response, because equal watches share it.
+        self._feeds.on_read(self._shard_watch, response.cost)
         self._served = response.served
-        for own in ("watch", "also", "cost"):
-            response.ClearField(own)
+        for field in ("watch", "also", "cost"):
+            response.ClearField(field)
         budget.left_us -= ENCODE_US
         return EventBatch(response.SerializeToString(), len(response.events))
 
     def mark(self) -> EventBatch | None:
-        """See `Reader`."""
+        """Return a progress notification, or None if the position is not known yet."""
         if self._served is None:
             return None
         response = kv_pb2.WatchResponse(state=MARK, served=self._served)
         response.served.ClearField("staleness_ms")
-        if not self._unread and (staleness := self._feeds.staleness(self._feed)) < float("inf"):
+        if not self._unread and (staleness := self._feeds.staleness(self._shard_watch)) < float("inf"):
             response.served.staleness_ms = int(staleness * 1000) + 1
         return EventBatch(response.SerializeToString())
 
-    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
-        """See `Reader`: the replica has done it."""
+    def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
+        """Add nothing, because the remote replica has already filled in these fields."""
 
     def close(self) -> None:
-        """See `Reader`."""
-        self._feeds.remove(self._feed)
+        """Cancel the remote watch."""
+        self._feeds.remove(self._shard_watch)

@@ -1,10 +1,11 @@
-"""The rows of a shard as they were at one index, read in pages while writes go on.
+"""Reads a shard's rows as of one log index, in batches, while writes continue.
 
-No read transaction stays open, and the store keeps no old versions: a row that is written before the scan has come to it is
-taken from that write's event, which has what the key held before.
+No read transaction stays open, and the store keeps no old versions. If a key is written before the scan
+reaches it, the scan takes the previous version from that write's event.
 
-Invariant: each key that existed at `index` comes once, as it was then, and no other. A key below `_next` has come; of the
-others, those whose first write behind `index` is at or before `_seen`.
+Invariant: the scan returns exactly the keys that existed at `index`, each once and with its version at that
+index. It has returned the keys below `_next`, and the other keys whose first write after `index` is at or
+before `_seen`.
 """
 
 from __future__ import annotations
@@ -22,20 +23,20 @@ from kvnode.watch.filter import Filter
 
 
 class Scan:
-    """Of the state that is applied now. Its history must reach back to `index` whenever it is read."""
+    """A scan of the currently applied state. The event buffer must reach back to `index` at every read."""
 
-    def __init__(self, state: StateMachine, wanted: Filter, known: Index) -> None:
-        """`known`: the caller has the state of that index."""
+    def __init__(self, state: StateMachine, watch_filter: Filter, known: Index) -> None:
+        """Start a scan. The client already has the state as of index `known`."""
         self._state = state
-        self._filter = wanted
+        self._filter = watch_filter
         self.known = known
         self.index = state.applied
         self._seen = behind(self.index)
-        self._next = wanted.start
+        self._next = watch_filter.start
         self.is_done = False
 
     def fill(self, response: kv_pb2.WatchResponse, budget: Budget) -> None:
-        """Adds the next rows; maybe none."""
+        """Add the next rows to the response. This may add none although the scan is not done."""
         size = 0
         for key, version in islice(self._versions(), LOOKS_MAX):
             budget.left_us -= VISIT_US
@@ -45,16 +46,16 @@ class Scan:
                     return
                 self._filter.show_row(response, key, version, version.place <= self.known)
                 budget.left_us -= ENCODE_US
-            self._seen, self._next = self._behind
+            self._seen, self._next = self._after_candidate
 
     def _versions(self) -> Iterator[tuple[bytes, Version | None]]:
-        """What may be a row; `_behind` says where the scan is once that is dealt with."""
+        """Yield candidate rows. `_after_candidate` is the scan's position once a candidate is consumed."""
         events = self._state.events
-        for at in range(events.after(self._seen), len(events.keys)):
-            key = events.keys[at]
-            self._behind = events.positions[at], self._next
-            yield key, events.event(at).old if key >= self._next and self._filter.has(key) else None
+        for offset in range(events.after(self._seen), len(events.keys)):
+            key = events.keys[offset]
+            self._after_candidate = events.positions[offset], self._next
+            yield key, events.event(offset).old if key >= self._next and self._filter.has(key) else None
         for key, version in self._state.scan(self._next, self._filter.end):
-            self._behind = self._seen, key + b"\0"
+            self._after_candidate = self._seen, key + b"\0"
             yield key, version
         self.is_done = True

@@ -1,4 +1,4 @@
-"""Where a watch begins in a replica, and what that must have applied first: the consistency levels of docs/watch.md."""
+"""Determines where a watch starts, and waits until the replica meets its consistency (docs/watch.md)."""
 
 from __future__ import annotations
 
@@ -17,52 +17,68 @@ from kvnode.watch.watcher_group import WatcherGroup
 
 async def open_cursor(
     router: Router,
-    audience: WatcherGroup,
+    group: WatcherGroup,
     request: kv_pb2.WatchRequest,
     wake: Callable[[], None],
     context: RequestContext,
 ) -> Watcher:
-    """For a checked request. Raises what a strong read does, `Compacted`, `SessionLost`."""
-    replica = audience.replica
-    wanted = Filter.of(request)
+    """Create the watcher for a validated request.
+
+    Raises:
+        Compacted: The token is from another generation or from lost changes, and `resync` is not set.
+        SessionLost: The session has seen changes that this cluster does not have.
+        KvnodeError: The ReadIndex or the wait for locks failed, as in a strong read.
+    """
+    replica = group.replica
+    watch_filter = Filter.of(request)
     now = router.local.driver.loop.time()
     router.local.check_generation(request.session if request.consistency == SESSION else b"")
     resume = session.decode(request.resume)
-    # The other generation may have had other shards, so any of its positions concerns this shard.
+    # Another generation may have had other shards, so any of its positions concerns this shard.
     is_other_generation = session.is_of_other_generation(resume, router.map)
-    said = [one for one in resume.positions if one.shard == replica.shard and not is_other_generation]
-    token = max(reversed(said), key=lambda one: (one.history, position_of(one)), default=None)
-    seen = (
+    candidates = [
+        position
+        for position in resume.positions
+        if position.shard == replica.shard and not is_other_generation
+    ]
+    token = max(
+        reversed(candidates), key=lambda position: (position.history, position_of(position)), default=None
+    )
+    session_position = (
         session.position(session.decode(request.session), replica.shard)
         if request.consistency == SESSION
         else None
     )
-    least = token or seen
-    index = least.revision if least else 0
+    start = token or session_position
+    index = start.revision if start else 0
     is_linearizable = request.consistency == STRONG and (
         token is None or token.history != replica.machine.history
     )
-    if is_linearizable or replica.applied < index or audience.staleness(now) > staleness_max(request):
+    if is_linearizable or replica.applied < index or group.staleness(now) > staleness_max(request):
         index = await router.read_index(replica, context)
-        audience.fresh_at = max(audience.fresh_at, now)
+        group.fresh_at = max(group.fresh_at, now)
     if token is None:
-        # A transaction that was answered may have only its vote here so far.
-        await router.local.locks.until_readable(replica, Interval(wanted.start, wanted.end), index, context)
-        if seen is not None:
-            session.check_history(replica, seen)
-    # What is ahead of the leader's commit index is of another history, too (an old copy was restored): it will never come.
+        # An acknowledged transaction may so far be only prepared on this shard, so wait for its locks.
+        await router.local.locks.until_readable(
+            replica, Interval(watch_filter.start, watch_filter.end), index, context
+        )
+        if session_position is not None:
+            session.check_history(replica, session_position)
+    # A position beyond the leader's commit index is also from another generation, for example after an old
+    # backup was restored. The replica will never reach it.
     is_foreign = is_other_generation or (
-        least is not None
-        and (least.revision > replica.applied or least.history not in (0, replica.machine.history))
+        start is not None
+        and (start.revision > replica.applied or start.history not in (0, replica.machine.history))
     )
     if is_foreign and not request.resync:
         raise Compacted(
-            f"shard {replica.shard}: the token is of another cluster, or of changes that this one has lost; resume with resync",
+            f"shard {replica.shard}: the token is from another cluster, or refers to changes that this "
+            "cluster has lost; resume with resync",
             shard=replica.shard,
         )
-    cursor = Watcher(audience, request, wanted, router.local, wake, context.user)
+    watcher = Watcher(group, request, watch_filter, router.local, wake, context.user)
     if is_foreign or (token is None and request.snapshot):
-        cursor.reset(0, again=is_foreign)
-    elif least is not None:
-        cursor.resume(least)
-    return cursor
+        watcher.reset(0, is_resync=is_foreign)
+    elif start is not None:
+        watcher.resume(start)
+    return watcher

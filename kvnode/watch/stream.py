@@ -1,7 +1,8 @@
-"""The watches of one call: which of them is sent something next.
+"""Multiplexes the watches of one `Watch` call, with flow control.
 
-Nothing is encoded for a stream before it has taken what it got last, and nothing for a watch without credit. Its watches take
-turns, a page each, so that one with much to catch up delays the others by one page.
+Nothing is encoded for a stream until it has consumed its previous responses, and no events are encoded for a
+watch without credit. The watches are served round-robin, one batch each, so a watch with a large backlog
+delays the others by only one batch.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ if TYPE_CHECKING:
     from kvnode.watch.manager import WatchManager
 
 ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
-"""What a stream is given at once, and so what is kept for one that never reads."""
+"""The bytes that a stream is given at once, which bounds the memory for a client that never reads."""
 RESPONSE_COST: Final = 1_024
-"""Credit that a response takes beside its bytes: it is more than these in its receiver's memory."""
+"""The credit that a response costs in addition to its size, for its overhead in the receiver's memory."""
 
 
 class Subscription:
-    """One watch in one shard."""
+    """The part of a watch that covers one shard."""
 
     def __init__(self, stream: Stream, request: kv_pb2.WatchRequest, shard: Shard, size_bytes: int) -> None:
         self.stream = stream
@@ -37,194 +38,201 @@ class Subscription:
         self.number = request.watch
         self.shard = shard
         self.size_bytes = size_bytes
-        """Its share of the request."""
+        """This subscription's share of the request's size."""
         self.reader: Reader | None = None
         self.opening: asyncio.Task[None] | None = None
         self.credit: float = request.credit or math.inf
         self.credited_at = 0.0
-        """When it last got credit that it had waited for."""
-        self.is_mark_due = False
+        """The time at which the subscription last received credit after running out."""
+        self.is_progress_due = False
         self.kind: object = (request.consistency, bool(request.credit)) if request.combine else self.number
-        """Those of a kind get the same page in one response."""
+        """Subscriptions of the same kind share one response when they receive the same batch."""
 
     def wake(self) -> None:
-        """It has something to send."""
+        """Tell the stream that this subscription has something to send."""
         self.stream.on_due(self)
 
 
 class Stream:
-    """Feed with `begin`, `grant` and `end`; drain with `responses`."""
+    """The state of one `Watch` call. Requests go to `begin`, `grant` and `end`, and `responses` drains it."""
 
-    def __init__(self, watches: WatchManager, user: str) -> None:
-        self._watches = watches
+    def __init__(self, manager: WatchManager, user: str) -> None:
+        self._manager = manager
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
-        """By the numbers of their watches."""
+        """The subscriptions, by watch number and shard."""
         self.error: KvnodeError | None = None
-        """What the call ends with."""
+        """The error with which the call ends, if any."""
         self._due: OrderedDict[Subscription, None] = OrderedDict()
-        self._marked: dict[int, tuple[asyncio.TimerHandle, dict[Subscription, None]]] = {}
-        """By the interval of their marks."""
+        self._progress_timers: dict[int, tuple[asyncio.TimerHandle, dict[Subscription, None]]] = {}
+        """The timer and the subscriptions for each progress notification interval, in milliseconds."""
         self._ends: list[bytes] = []
-        self._taker: asyncio.Future[list[bytes]] | None = None
-        self._taking_since = 0.0
+        self._waiter: asyncio.Future[list[bytes]] | None = None
+        self._waiting_since = 0.0
         self._is_half_closed = False
 
-    # ---- what the caller says ---------------------------------------------------------------------------------------
+    # ---- requests ------------------------------------------------------------------------------------------
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
-        """A checked watch, with a number that is free. Raises `Overloaded`, `Unavailable`."""
-        shards = self._watches.admit(request, self.user)
+        """Start a validated watch whose number is unused. Raise `Overloaded` or `Unavailable`."""
+        shards = self._manager.admit(request, self.user)
         data = request.SerializeToString()
-        request = kv_pb2.WatchRequest.FromString(
-            data
-        )  # (A parsed message keeps the memory of fields that were replaced.)
-        parts = {shard: Subscription(self, request, shard, len(data) // len(shards)) for shard in shards}
-        self.running[request.watch] = parts
+        # Parse a fresh copy, because a message retains the memory of fields that were overwritten.
+        request = kv_pb2.WatchRequest.FromString(data)
+        subscriptions = {
+            shard: Subscription(self, request, shard, len(data) // len(shards)) for shard in shards
+        }
+        self.running[request.watch] = subscriptions
         interval = request.mark_ms
         if interval:
-            if interval not in self._marked:
-                self._mark(interval, {})
-            self._marked[interval][1].update(dict.fromkeys(parts.values()))
-        for part in parts.values():
-            self._watches.open(part)
+            if interval not in self._progress_timers:
+                self._on_progress_timer(interval, {})
+            self._progress_timers[interval][1].update(dict.fromkeys(subscriptions.values()))
+        for subscription in subscriptions.values():
+            self._manager.open(subscription)
 
     def grant(self, number: int, shard: Shard, credit: int) -> None:
-        """More credit; the watch may have ended meanwhile."""
-        part = self.running.get(number, {}).get(shard)
-        if part is not None:
-            if part.credit <= 0:
-                part.credited_at = self._watches.clock()
-                part.wake()
-            part.credit += credit
+        """Add credit to a subscription. Do nothing if its watch has ended."""
+        subscription = self.running.get(number, {}).get(shard)
+        if subscription is not None:
+            if subscription.credit <= 0:
+                subscription.credited_at = self._manager.clock()
+                subscription.wake()
+            subscription.credit += credit
 
     def end(self, number: int, error: KvnodeError | None = None) -> None:
-        """A watch is over; with an error the caller is told."""
-        for part in self.running.pop(number, {}).values():
-            self._due.pop(part, None)
-            self._watches.close(part)
-            if interval := part.request.mark_ms:
-                timer, marked = self._marked[interval]
-                del marked[part]
-                if not marked:
+        """End a watch. If there is an error, send it to the client."""
+        for subscription in self.running.pop(number, {}).values():
+            self._due.pop(subscription, None)
+            self._manager.close(subscription)
+            if interval := subscription.request.mark_ms:
+                timer, subscribers = self._progress_timers[interval]
+                del subscribers[subscription]
+                if not subscribers:
                     timer.cancel()
-                    del self._marked[interval]
+                    del self._progress_timers[interval]
         self.error = error
         if error is not None:
-            self._watches.ended[error.reason] += 1
+            self._manager.ended[error.reason] += 1
             ended = kv_pb2.WatchResponse(
                 watch=number, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error)
             )
             self._ends.append(ended.SerializeToString())
-        self._offer()
+        self._maybe_schedule()
 
     @property
     def ends_unread(self) -> int:
-        """How many errors the caller has not taken."""
+        """The number of watch errors that the client has not read yet."""
         return len(self._ends)
 
     def half_close(self) -> None:
-        """No more requests come: the stream ends with its last watch."""
+        """Record that no more requests will arrive, so the stream ends with its last watch."""
         self._is_half_closed = True
-        self._offer()
+        self._maybe_schedule()
 
     def close(self, error: KvnodeError | None = None) -> None:
-        """Ends all."""
+        """End all watches and the stream."""
         for number in list(self.running):
             self.end(number)
         self.error = error
-        self._watches.streams.pop(self, None)
+        self._manager.streams.pop(self, None)
         self.half_close()
 
-    # ---- what it is sent --------------------------------------------------------------------------------------------
+    # ---- responses -----------------------------------------------------------------------------------------
 
     def responses(self) -> asyncio.Future[list[bytes]]:
-        """The next ones, serialized; none: the stream is over."""
-        self._taker, self._taking_since = self._watches.loop.create_future(), self._watches.clock()
-        self._offer()
-        return self._taker
+        """Return a future for the next serialized responses. An empty list means that the stream ended."""
+        self._waiter = self._manager.loop.create_future()
+        self._waiting_since = self._manager.clock()
+        self._maybe_schedule()
+        return self._waiter
 
-    def on_due(self, part: Subscription) -> None:
-        """It gets a turn."""
-        self._due[part] = None
+    def on_due(self, subscription: Subscription) -> None:
+        """Queue a subscription that has something to send."""
+        self._due[subscription] = None
         if len(self._due) == 1:
-            self._offer()
+            self._maybe_schedule()
 
-    def _mark(self, interval_ms: int, marked: dict[Subscription, None]) -> None:
-        self._marked[interval_ms] = (
-            self._watches.loop.call_later(interval_ms / 1000, self._mark, interval_ms, marked),
-            marked,
+    def _on_progress_timer(self, interval_ms: int, subscribers: dict[Subscription, None]) -> None:
+        self._progress_timers[interval_ms] = (
+            self._manager.loop.call_later(
+                interval_ms / 1000, self._on_progress_timer, interval_ms, subscribers
+            ),
+            subscribers,
         )
-        for part in marked:
-            part.is_mark_due = True
-            part.wake()
+        for subscription in subscribers:
+            subscription.is_progress_due = True
+            subscription.wake()
 
     @property
-    def _is_over(self) -> bool:
+    def _is_finished(self) -> bool:
         return self._is_half_closed and not self.running
 
-    def _offer(self) -> None:
-        if self._taker is not None and (self._due or self._ends or self._is_over):
-            self._watches.on_ready(self)
+    def _maybe_schedule(self) -> None:
+        if self._waiter is not None and (self._due or self._ends or self._is_finished):
+            self._manager.on_ready(self)
 
     def take_turn(self, budget: Budget) -> None:
-        """Gives its taker a page of each watch that has one, as far as the budget goes."""
-        if self._taker is None:
+        """Deliver one batch from each queued subscription, as far as the budget allows."""
+        if self._waiter is None:
             return
-        heads: dict[tuple[EventBatch, object], kv_pb2.WatchResponse] = {}
-        again: list[Subscription] = []
+        headers: dict[tuple[EventBatch, object], kv_pb2.WatchResponse] = {}
+        requeue: list[Subscription] = []
         size = 0
         while self._due and budget.left_us > 0 and size < ROUND_SIZE_BYTES_MAX:
-            part, _ = self._due.popitem(last=False)
+            subscription, _ = self._due.popitem(last=False)
             budget.left_us -= VISIT_US
-            page = self._next_page(part, budget)
-            if part.reader is None:
+            batch = self._next_batch(subscription, budget)
+            if subscription.reader is None:
                 continue
-            if page is not None:
-                head = heads.get((page, part.kind))
-                if head is None:
-                    head = heads[page, part.kind] = self._head(part, part.reader, page)
-                    size = size + len(page.data)
+            if batch is not None:
+                header = headers.get((batch, subscription.kind))
+                if header is None:
+                    header = self._make_header(subscription, subscription.reader, batch)
+                    headers[batch, subscription.kind] = header
+                    size = size + len(batch.data)
                     budget.left_us = budget.left_us - RESPONSE_US
                 else:
-                    head.also.append(part.number)
-                part.credit -= head.cost
-                self._watches.events_sent += page.count
-            if part.credit > 0 and part.reader.has_news:
-                again.append(part)
-        self._due.update(dict.fromkeys(again))
+                    header.also.append(subscription.number)
+                subscription.credit -= header.cost
+                self._manager.events_sent += batch.count
+            if subscription.credit > 0 and subscription.reader.has_news:
+                requeue.append(subscription)
+        self._due.update(dict.fromkeys(requeue))
         responses = [
-            *(page.data + head.SerializeToString() for (page, _), head in heads.items()),
+            *(batch.data + header.SerializeToString() for (batch, _), header in headers.items()),
             *self._ends,
         ]
-        if responses or self._is_over:
-            resolve(self._taker, responses)
-            self._taker = None
+        if responses or self._is_finished:
+            resolve(self._waiter, responses)
+            self._waiter = None
             self._ends = []
-        self._offer()
+        self._maybe_schedule()
 
-    def _next_page(self, part: Subscription, budget: Budget) -> EventBatch | None:
-        reader = part.reader
-        is_mark_due = part.is_mark_due
-        part.is_mark_due = False
+    def _next_batch(self, subscription: Subscription, budget: Budget) -> EventBatch | None:
+        reader = subscription.reader
+        is_progress_due = subscription.is_progress_due
+        subscription.is_progress_due = False
         if reader is None:
             return None
         try:
-            page = reader.read(budget) if part.credit > 0 and reader.has_news else None
+            batch = reader.read(budget) if subscription.credit > 0 and reader.has_news else None
         except KvnodeError as error:
-            if not (isinstance(error, StaleShardMap) and self._watches.reopen(part)):
-                self.end(part.number, error)
+            if not (isinstance(error, StaleShardMap) and self._manager.reopen(subscription)):
+                self.end(subscription.number, error)
             return None
-        return reader.mark() if page is None and is_mark_due else page
+        return reader.mark() if batch is None and is_progress_due else batch
 
-    def _head(self, part: Subscription, reader: Reader, page: EventBatch) -> kv_pb2.WatchResponse:
-        head = kv_pb2.WatchResponse(watch=part.number)
-        reader.describe(page, head)
-        if page.count and part.credit < math.inf:
-            head.cost = len(page.data) + RESPONSE_COST
-        if page.events:
-            applied_at = page.events[0].at
-            head.waited_us = microseconds(self._watches.clock() - applied_at)
-            head.blocked_us = microseconds(max(self._taking_since, part.credited_at) - applied_at)
-            self._watches.on_sent(part.shard, page, head)
-        return head
+    def _make_header(
+        self, subscription: Subscription, reader: Reader, batch: EventBatch
+    ) -> kv_pb2.WatchResponse:
+        header = kv_pb2.WatchResponse(watch=subscription.number)
+        reader.describe(batch, header)
+        if batch.count and subscription.credit < math.inf:
+            header.cost = len(batch.data) + RESPONSE_COST
+        if batch.events:
+            applied_at = batch.events[0].at
+            header.waited_us = microseconds(self._manager.clock() - applied_at)
+            header.blocked_us = microseconds(max(self._waiting_since, subscription.credited_at) - applied_at)
+            self._manager.on_sent(subscription.shard, batch, header)
+        return header

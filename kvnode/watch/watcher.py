@@ -1,9 +1,10 @@
-"""One watch in one replica: where it is, and its next page.
+"""Tracks the position of one watch in a local replica, and produces its batches of events.
 
-A cursor has no queue, only a position in the history that all share: a slow watcher costs no more than a quick one. Where the
-history does not reach back to it, it reads the rows (`scan`), as for a snapshot.
+A watcher has no queue, only a position in the shard's shared event buffer, so a slow client costs no more
+than a fast one. If the buffer no longer reaches back to that position, the watcher can resync by reading a
+snapshot of the rows (`watch.scan`).
 
-Invariant 17: events are read once and in order, and no token is ahead of what has been read.
+Invariant 17: events are read once and in order, and no resume token is ahead of what has been read.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 from kvnode.watch.event_batch import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, EventBatch, is_full
 from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
-from kvnode.watch.watcher_group import Pages, WatcherGroup
+from kvnode.watch.watcher_group import BatchCache, WatcherGroup
 
 EVENTS = kv_pb2.WATCH_STATE_EVENTS
 MARK = kv_pb2.WATCH_STATE_MARK
@@ -31,205 +32,212 @@ RESET = kv_pb2.WATCH_STATE_RESET
 ROWS = kv_pb2.WATCH_STATE_ROWS
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 TOKEN_TRUSTED_SIZE_BYTES_MAX: Final = 512
-"""Each event repeats a token's origins: of a larger one only those count that the replica knows."""
+"""The token size above which unknown origins are dropped, because each event repeats the token's origins."""
 SCANS_IN_A_ROW_MAX: Final = 2
-"""Who is overtaken by the writes so often before it has read the rows will not get through."""
+"""The number of consecutive scans that writes may overtake before the watch fails."""
 
 
 def position_of(token: kv_pb2.SessionPosition) -> Position:
-    """Behind which event a token is."""
+    """Return the event buffer position that a resume token stands for."""
     return max(behind(0), behind(token.revision, min(token.ordinal, WHOLE) or WHOLE))
 
 
 def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:
-    """How far behind the leader a watch may be."""
+    """Return the seconds by which the watch's replica may lag behind the leader."""
     if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
         return float("inf")
     return (request.max_staleness_ms or limits.WATCH_STALENESS_MS_DEFAULT) / 1000
 
 
 def not_here(node: NodeName, shard: Shard) -> KvnodeError:
-    """What a watch ends with where its shard has moved away."""
-    return StaleShardMap(f"{node} holds no replica of shard {shard}; resume the watch at one", shard=shard)
+    """Return the error for a watch whose shard has no replica on this node."""
+    return StaleShardMap(
+        f"{node} has no replica of shard {shard}; resume the watch at a node that has one", shard=shard
+    )
 
 
 def microseconds(seconds: float) -> int:
-    """As a response has room for."""
+    """Convert seconds to microseconds, clamped to the uint32 range of the response's fields."""
     return max(0, min(int(seconds * 1e6), (1 << 32) - 1))
 
 
 class Watcher:
-    """A `Reader`. It begins behind what is applied, unless `resume` or `reset` follow at once."""
+    """A `Reader` of a local replica.
+
+    It starts after the applied index, unless `resume` or `reset` is called right after construction.
+    """
 
     def __init__(
         self,
-        audience: WatcherGroup,
+        watchers: WatcherGroup,
         request: kv_pb2.WatchRequest,
-        wanted: Filter,
+        watch_filter: Filter,
         local: LocalReplicas,
         wake: Callable[[], None],
         user: str,
     ) -> None:
-        """`wake` is told when it has news. Raises `Overloaded`."""
-        self._audience = audience
+        """Join the watcher group, which may raise `Overloaded`. `wake` is called when there is work."""
+        self._watchers = watchers
         self._local = local
         self.wake = wake
-        self._resyncs = request.resync
+        self._may_resync = request.resync
         self._consistency = request.consistency
         self.staleness_max = staleness_max(request)
-        self._group = audience.join(self, wanted, user)
+        self._group = watchers.join(self, watch_filter, user)
         self._scan: Scan | None = None
         self._scans = 0
         self._opening: kv_pb2.WatchResponse | None = kv_pb2.WatchResponse(state=MARK)
-        self._told: dict[Origin, int] = {}
-        """Tentative writes up to these have been read."""
-        self._has_held = wanted.tentative
+        self._tentative_read: dict[Origin, int] = {}
+        """The sequence number up to which each origin's tentative writes have been read."""
+        self._has_pending = watch_filter.tentative
         self._error: KvnodeError | None = None
-        self._move_to(behind(audience.applied))
+        self._move_to(behind(watchers.applied))
 
-    # ---- where it is ------------------------------------------------------------------------------------------------
+    # ---- position ------------------------------------------------------------------------------------------
 
     def resume(self, token: kv_pb2.SessionPosition) -> None:
-        """Goes on behind a token, which the replica has applied."""
+        """Continue after a resume token, whose position the replica must have applied."""
         if self._group.filter.tentative:
-            self._told = {Origin(one.node, one.incarnation): one.sequence for one in token.origins}
+            self._tentative_read = {Origin(at.node, at.incarnation): at.sequence for at in token.origins}
             if token.ByteSize() > TOKEN_TRUSTED_SIZE_BYTES_MAX:
-                known = self._audience.replica.holder.positions()
-                self._told = {origin: told for origin, told in self._told.items() if origin in known}
+                known = self._watchers.replica.holder.positions()
+                self._tentative_read = {
+                    origin: sequence for origin, sequence in self._tentative_read.items() if origin in known
+                }
         if token.HasField("synced"):
-            self.reset(token.synced, again=True)
+            self.reset(token.synced, is_resync=True)
         else:
             self._move_to(position_of(token))
 
-    def reset(self, known: Index, again: bool) -> None:
-        """Reads the rows next, for a caller that has the state of `known`."""
-        self._scan = Scan(self._audience.replica.machine, self._group.filter, known)
+    def reset(self, known: Index, is_resync: bool) -> None:
+        """Send a snapshot next, to a client that already has the state as of index `known`."""
+        self._scan = Scan(self._watchers.replica.machine, self._group.filter, known)
         self._scans += 1
-        self._opening = kv_pb2.WatchResponse(state=RESET, again=again)
-        self._audience.scanning[self] = None
-        self._audience.resyncs += again
+        self._opening = kv_pb2.WatchResponse(state=RESET, again=is_resync)
+        self._watchers.scanning[self] = None
+        self._watchers.resyncs += is_resync
         self._move_to(behind(self._scan.index))
 
     @property
     def position(self) -> Position:
-        """Everything up to it has been read; or the rows that are being read stand for that."""
-        return behind(self._audience.applied) if self in self._group.idle else self._position
+        """The position up to which events have been read. During a scan, the position of its snapshot."""
+        return behind(self._watchers.applied) if self in self._group.idle else self._position
 
     @property
     def token(self) -> bytes:
-        """With which another replica goes on; empty: nothing was read yet."""
+        """The resume token for another replica, or empty while the opening response is unread."""
         return b"" if self._opening is not None else self._token(self.position)
 
     def _move_to(self, position: Position) -> None:
         self._position = position
         if position >= self._group.last and self._scan is None:
             self._group.idle[self] = None
-            self._audience.scanning.pop(self, None)
+            self._watchers.scanning.pop(self, None)
         else:
             self._group.idle.pop(self, None)
 
     def on_news(self, since: Position) -> None:
-        """It was idle, and is so no more."""
+        """Leave the synced state, because there may be matching events after `since`."""
         self._position = since
         self.wake()
 
     def on_held(self) -> None:
-        """The replica holds more eventual writes."""
-        self._has_held = True
+        """Wake the watcher, because the replica has new pending eventual writes."""
+        self._has_pending = True
         self.wake()
 
     def end(self, error: KvnodeError) -> None:
-        """The next `read` raises it."""
+        """Make the next `read` raise `error`."""
         self._error = error
         self.wake()
 
-    # ---- a reader ---------------------------------------------------------------------------------------------------
+    # ---- the `Reader` interface ----------------------------------------------------------------------------
 
     @property
     def has_news(self) -> bool:
-        """See `Reader`."""
+        """True if `read` has work to do."""
         if self._error is not None or self._opening is not None:
             return True
         if self._scan is not None:
-            return not self._audience.replica.installing  # (Meanwhile its rows are of no one state.)
-        return self._has_held or self not in self._group.idle
+            # During an installation, the rows are not one consistent state.
+            return not self._watchers.replica.installing
+        return self._has_pending or self not in self._group.idle
 
     def read(self, budget: Budget) -> EventBatch | None:
-        """See `Reader`."""
+        """Return the next batch, or None if none is ready. Raise `KvnodeError` if the watch must end."""
         if self._error is not None:
             raise self._error
-        if self._local.replicas.get(self._audience.replica.shard) is not self._audience.replica:
-            raise not_here(
-                self._audience.replica.me.node, self._audience.replica.shard
-            )  # Its rows are being deleted.
-        if self._audience.applied != self._audience.replica.applied:
-            self._audience.advance()
-        if not self._audience.events.reaches(self.position):
-            self._on_history_gone()
+        if self._local.replicas.get(self._watchers.replica.shard) is not self._watchers.replica:
+            # The replica has been removed, and its rows are being deleted.
+            raise not_here(self._watchers.replica.me.node, self._watchers.replica.shard)
+        if self._watchers.applied != self._watchers.replica.applied:
+            self._watchers.advance()
+        if not self._watchers.events.reaches(self.position):
+            self._on_events_evicted()
         if self._opening is not None:
             opening = self._opening
             self._opening = None
-            return self._page(opening, self.position)
+            return self._make_batch(opening, self.position)
         if self._scan is not None:
-            return self._rows(self._scan, budget)
-        return self._held(budget) if self in self._group.idle else self._events(budget)
+            return self._read_rows(self._scan, budget)
+        return self._read_tentative(budget) if self in self._group.idle else self._read_events(budget)
 
     def mark(self) -> EventBatch | None:
-        """See `Reader`."""
+        """Return a progress notification for the current position."""
         position = self.position
-        pages = self._shared_pages()
+        pages = self._batch_cache()
         if (None, position) not in pages:
-            pages[None, position] = self._page(kv_pb2.WatchResponse(state=MARK), position), position
+            pages[None, position] = self._make_batch(kv_pb2.WatchResponse(state=MARK), position), position
         return pages[None, position][0]
 
-    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
-        """See `Reader`."""
-        replica = self._audience.replica
+    def describe(self, batch: EventBatch, header: kv_pb2.WatchResponse) -> None:
+        """Add the role, the consistency and, for a synced watch, the staleness to `header`."""
+        replica = self._watchers.replica
         driver = self._local.driver
-        served = head.served
+        served = header.served
         served.role = ROLES[replica.raft.role]
         served.consistency = self._consistency
-        if self in self._group.idle and (staleness := self._audience.staleness(driver.loop.time())) < float(
-            "inf"
-        ):
-            served.staleness_ms = int(staleness * 1000) + 1
+        if self in self._group.idle:
+            staleness = self._watchers.staleness(driver.loop.time())
+            if staleness < float("inf"):
+                served.staleness_ms = int(staleness * 1000) + 1
 
     def close(self) -> None:
-        """See `Reader`."""
-        self._audience.leave(self, self._group)
+        """Leave the watcher group."""
+        self._watchers.leave(self, self._group)
 
-    # ---- pages ------------------------------------------------------------------------------------------------------
+    # ---- batches -------------------------------------------------------------------------------------------
 
-    def _on_history_gone(self) -> None:
-        replica = self._audience.replica
-        floor = self._audience.events.floor
+    def _on_events_evicted(self) -> None:
+        replica = self._watchers.replica
+        floor = self._watchers.events.floor
         where = f"shard {replica.shard} on {replica.me.node}"
         if self._scan is not None and self._scans >= SCANS_IN_A_ROW_MAX:
             raise Overloaded(
-                f"{where}: more was written while the watch read the rows than is remembered; read them faster, or raise "
-                "watch.history_size_bytes",
+                f"{where}: writes overflowed the event buffer while the watch was reading its snapshot; "
+                "read faster, or raise watch.history_size_bytes",
                 shard=replica.shard,
             )
-        if self._scan is None and not self._resyncs:
+        if self._scan is None and not self._may_resync:
             raise Compacted(
-                f"{where}: the watch is at entry {complete(self.position)}, and changes are remembered from {floor + 1} on; "
-                "resume it at another replica, or with resync",
+                f"{where}: the watch is at index {complete(self.position)}, but the event buffer starts at "
+                f"index {floor + 1}; resume the watch at another replica, or with resync",
                 shard=replica.shard,
             )
-        self.reset(complete(self.position) if self._scan is None else self._scan.known, again=True)
+        self.reset(complete(self.position) if self._scan is None else self._scan.known, is_resync=True)
 
-    def _rows(self, scan: Scan, budget: Budget) -> EventBatch | None:
+    def _read_rows(self, scan: Scan, budget: Budget) -> EventBatch | None:
         if scan.is_done:
             self._scan = None
             self._scans = 0
             self._move_to(behind(scan.index))
-            return self._page(kv_pb2.WatchResponse(state=SYNCED), behind(scan.index))
+            return self._make_batch(kv_pb2.WatchResponse(state=SYNCED), behind(scan.index))
         response = kv_pb2.WatchResponse(state=ROWS)
         scan.fill(response, budget)
-        return self._page(response, self.position) if response.events else None
+        return self._make_batch(response, self.position) if response.events else None
 
-    def _events(self, budget: Budget) -> EventBatch | None:
-        pages = self._shared_pages()
+    def _read_events(self, budget: Budget) -> EventBatch | None:
+        pages = self._batch_cache()
         key = (self._group, self._position)
         if key not in pages:
             events, following, position = self._select(budget)
@@ -238,13 +246,13 @@ class Watcher:
                 return None
             pages[key] = self._encode(events, following, position), position
             budget.left_us -= ENCODE_US * len(events)
-        page, position = pages[key]
+        batch, position = pages[key]
         self._move_to(position)
-        return page
+        return batch
 
     def _select(self, budget: Budget) -> tuple[list[Event], Event | None, Position]:
-        """The events of the next page, the one behind them if that was seen, and the position between."""
-        history = self._audience.events
+        """Return the next batch's events, the matching event after them if seen, and the end position."""
+        history = self._watchers.events
         group = self._group
         first = history.after(self._position)
         size = 0
@@ -265,72 +273,82 @@ class Watcher:
                 if is_full(len(events), size):
                     return events, event, _between(events[-1], event)
                 events.append(event)
-        return events, None, behind(self._audience.applied)
+        return events, None, behind(self._watchers.applied)
 
     def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
-        replica = self._audience.replica
+        replica = self._watchers.replica
         times = self._local.driver.times
         first = events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
-            shown = self._group.filter.show_event(
+            encoded = self._group.filter.show_event(
                 response, replica.shard, event, self._local.map.operation_suffix
             )
             if after is not None:
-                shown.more, shown.token = after.place == event.place, self._token(_between(event, after))
+                encoded.more = after.place == event.place
+                encoded.token = self._token(_between(event, after))
         if (write := times.write_of(replica.shard, first.place)) is not None:
             response.commit_us = microseconds(first.at - write.submitted)
         if replica.is_leader and (commit := times.commit_of(replica.shard, first.place)) is not None:
             response.commit_node = commit.by
-        page = self._page(response, position)
-        page.events = events
-        return page
+        batch = self._make_batch(response, position)
+        batch.events = events
+        return batch
 
-    def _held(self, budget: Budget) -> EventBatch | None:
-        """Tentative writes; only when all that is applied has been read, so that none comes behind its own fate."""
-        replica = self._audience.replica
-        wanted = self._group.filter
-        self._told = {
-            origin: told for origin, told in self._told.items() if told > replica.machine.sequenced[origin]
+    def _read_tentative(self, budget: Budget) -> EventBatch | None:
+        """Return a batch of tentative writes, or None if there are none.
+
+        Call this only when all applied events have been read, so that no write is sent after its own outcome.
+        """
+        replica = self._watchers.replica
+        watch_filter = self._group.filter
+        self._tentative_read = {
+            origin: sequence
+            for origin, sequence in self._tentative_read.items()
+            if sequence > replica.machine.sequenced[origin]
         }
         response = kv_pb2.WatchResponse(state=EVENTS)
         size = 0
-        writes = replica.holder.shown_after(self._told)
+        writes = replica.holder.shown_after(self._tentative_read)
         budget.left_us -= len(writes)
-        self._has_held = False
+        self._has_pending = False
         for write in writes:
-            is_wanted = wanted.has(write.key) and not write.adds  # (No sum is known before its place.)
+            # An increment's result is unknown until it is sequenced.
+            is_wanted = watch_filter.has(write.key) and not write.adds
             size += len(write.key) + len(write.value) if is_wanted else 0
             if is_full(len(response.events), size):
-                self._has_held = True
+                self._has_pending = True
                 break
-            self._told[write.origin] = write.sequence
+            self._tentative_read[write.origin] = write.sequence
             if is_wanted:
                 row = encode_version(
                     0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value
                 )
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
-                if wanted.wants(event):
-                    shown = wanted.show_event(
+                if watch_filter.wants(event):
+                    encoded = watch_filter.show_event(
                         response, replica.shard, event, self._local.map.operation_suffix
                     )
-                    shown.token = self._token(self.position)
+                    encoded.token = self._token(self.position)
                     budget.left_us -= ENCODE_US
-        return self._page(response, self.position) if response.events else None
+        return self._make_batch(response, self.position) if response.events else None
 
-    def _shared_pages(self) -> Pages:
-        """Pages are shared unless their tokens say something of this cursor alone."""
-        return {} if self._told or self._scan is not None else self._audience.pages
+    def _batch_cache(self) -> BatchCache:
+        """Return the shared batch cache, or a throwaway one if the tokens are specific to this watcher."""
+        return {} if self._tentative_read or self._scan is not None else self._watchers.pages
 
-    def _page(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
-        replica = self._audience.replica
+    def _make_batch(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
+        replica = self._watchers.replica
         served = response.served
-        served.node, served.shard, served.hlc = replica.me.node, replica.shard, replica.clock()
-        served.revision, served.session = complete(position), self._token(position)
+        served.node = replica.me.node
+        served.shard = replica.shard
+        served.hlc = replica.clock()
+        served.revision = complete(position)
+        served.session = self._token(position)
         return EventBatch(response.SerializeToString(), len(response.events))
 
     def _token(self, position: Position) -> bytes:
-        replica = self._audience.replica
+        replica = self._watchers.replica
         token = kv_pb2.SessionToken()
         at = token.positions.add(
             shard=replica.shard,
@@ -341,11 +359,11 @@ class Watcher:
         )
         if self._scan is not None:
             at.synced = self._scan.known
-        for origin, sequence in self._told.items():
+        for origin, sequence in self._tentative_read.items():
             at.origins.add(node=origin.node, incarnation=origin.incarnation, sequence=sequence)
         return token.SerializeToString()
 
 
 def _between(event: Event, following: Event) -> Position:
-    """Where a watch is that was told one event, and wants nothing before the other."""
+    """Return the position after `event`, given that `following` is the next matching event."""
     return event.position if following.place == event.place else behind(event.place)

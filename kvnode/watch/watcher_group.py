@@ -1,9 +1,9 @@
-"""Who watches one replica, by what they want: an event wakes those that it concerns, and costs the others nothing.
+"""Indexes the watchers of one replica by filter, so that an event wakes only those that it may match.
 
-Cursors with equal filters are a *group*. One that has been told everything is *idle*: it has no position of its own, but is
-wherever the replica is, so a quiet watch never falls out of the history.
+Watchers with equal filters form a `FilterGroup`. A watcher that has read all its events is *synced*. It has
+no position of its own and moves with the replica, so a quiet watch never falls out of the event buffer.
 
-Invariant: of what is applied up to `applied`, a group wants nothing behind its `last`.
+Invariant: no event after `group.last` and up to `applied` matches the group's filter.
 """
 
 from __future__ import annotations
@@ -24,79 +24,82 @@ if TYPE_CHECKING:
     from kvnode.watch.watcher import Watcher
 
 EVENTS_TRIED_MAX: Final = 4
-"""With more near it at once a group is woken in any case: it looks through them in its own turn, which has a budget."""
+"""The most events that are tested against a filter before waking its group.
+
+With more candidates, the group is woken untested and examines them later, within the time budget.
+"""
 
 
 class FilterGroup:
-    """The cursors of one filter."""
+    """The watchers that share a filter."""
 
     __slots__ = ("filter", "idle", "last", "members", "user")
 
-    def __init__(self, wanted: Filter, last: Position, user: str) -> None:
-        self.filter = wanted
+    def __init__(self, watch_filter: Filter, last: Position, user: str) -> None:
+        self.filter = watch_filter
         self.last = last
         self.user = user
-        """The group counts for the user whose watch created it."""
+        """The user whose watch created the group, and against whose limit it counts."""
         self.members: dict[Watcher, None] = {}
         self.idle: dict[Watcher, None] = {}
 
     def on_news(self, since: Position, last: Position) -> None:
-        """There is something for it behind `since`, up to `last`."""
+        """Wake the synced watchers, because events after `since` and up to `last` may match."""
         self.last = last
         if self.idle:
             idle = self.idle
             self.idle = {}
-            for cursor in idle:
-                cursor.on_news(since)
+            for watcher in idle:
+                watcher.on_news(since)
 
 
-Pages = dict[tuple[FilterGroup | None, Position], tuple[EventBatch, Position]]
-"""By group (None: a mark) and position, each with the position behind it."""
+BatchCache = dict[tuple[FilterGroup | None, Position], tuple[EventBatch, Position]]
+"""Encoded batches and their end positions, by group and start. None stands for progress notifications."""
 
 
 class WatcherGroup:
-    """Of one replica."""
+    """All watchers of one replica."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.events = replica.machine.events
         self.applied: Index = replica.applied
-        self.pages: Pages = {}
-        """What was encoded of late."""
+        self.pages: BatchCache = {}
+        """The recently encoded batches, which watchers at the same position share."""
         self.resyncs = 0
         self.scanning: dict[Watcher, None] = {}
-        """Who reads rows, or what has happened since: the history is kept for them."""
+        """The watchers that are scanning, or catching up after a scan. Their events are evicted last."""
         self.fresh_at: Seconds = -math.inf
-        """When the replica was last known to have what its leader had."""
+        """The last time at which the replica was known to be up to date with its leader."""
         self._groups: dict[bytes, dict[Filter, FilterGroup]] = {}
-        """By their filters' stems."""
+        """The filter groups, by the common prefix of their key range."""
         self._group_counts: dict[bytes, limits.SharedLimit] = {}
-        self._stem_lengths = Counter[int]()
+        self._prefix_lengths = Counter[int]()
         self._tentative = 0
-        self._held: dict[Origin, int] = {}
+        self._pending_seen: dict[Origin, int] = {}
 
-    def join(self, cursor: Watcher, wanted: Filter, user: str) -> FilterGroup:
-        """Raises `Overloaded`."""
+    def join(self, watcher: Watcher, watch_filter: Filter, user: str) -> FilterGroup:
+        """Add a watcher and return its group. Raise `Overloaded` if too many filters share its prefix."""
         self.advance()
-        stem = wanted.stem
-        alike = self._groups.setdefault(stem, {})
-        if wanted not in alike:
-            if not alike:
-                what = "different watches begin with the same bytes"
+        stem = watch_filter.stem
+        same_prefix = self._groups.setdefault(stem, {})
+        if watch_filter not in same_prefix:
+            if not same_prefix:
+                what = "distinct watch filters share this key prefix"
                 self._group_counts[stem] = limits.SharedLimit(what, shard=self.replica.shard)
             self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_ALIKE_MAX)
-            alike[wanted] = FilterGroup(wanted, behind(self.applied), user)
-            self._stem_lengths[len(stem)] += 1
-            self._tentative += wanted.tentative
-        group = alike[wanted]
-        group.members[cursor] = None
+            same_prefix[watch_filter] = FilterGroup(watch_filter, behind(self.applied), user)
+            self._prefix_lengths[len(stem)] += 1
+            self._tentative += watch_filter.tentative
+        group = same_prefix[watch_filter]
+        group.members[watcher] = None
         self.events.is_watched = True
         return group
 
-    def leave(self, cursor: Watcher, group: FilterGroup) -> None:
-        """The reverse."""
-        for among in (group.members, group.idle, self.scanning):
-            among.pop(cursor, None)
+    def leave(self, watcher: Watcher, group: FilterGroup) -> None:
+        """Remove a watcher, and its group if that becomes empty."""
+        for table in (group.members, group.idle, self.scanning):
+            table.pop(watcher, None)
         if not group.members:
             stem = group.filter.stem
             del self._groups[stem][group.filter]
@@ -104,63 +107,65 @@ class WatcherGroup:
             if not self._groups[stem]:
                 del self._groups[stem]
                 del self._group_counts[stem]
-            self._stem_lengths -= Counter([len(stem)])
+            self._prefix_lengths -= Counter([len(stem)])
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)
 
     def cursors(self) -> list[Watcher]:
-        """All."""
-        return [cursor for group in self._all() for cursor in group.members]
+        """Return all watchers."""
+        return [watcher for group in self._all() for watcher in group.members]
 
     def staleness(self, now: Seconds) -> Seconds:
-        """How far the replica may be behind; unlike the replica it remembers that through an election."""
+        """Return how far the replica may lag. Unlike the replica's own value, this survives elections."""
         known = self.replica.staleness(now)
         if known is not None:
             self.fresh_at = max(self.fresh_at, now - known)
         return max(0.0, now - self.fresh_at)
 
     def advance(self) -> None:
-        """Wakes those that are concerned by what the replica has applied, or come to hold, since the last time."""
+        """Wake the watchers that may match the events and pending writes since the last call."""
         since = behind(self.applied)
         self.applied = self.replica.applied
-        if not self.events.reaches(since):  # A snapshot was installed: anything may have changed.
+        if not self.events.reaches(since):  # A snapshot was installed, so any key may have changed.
             for group in self._all():
                 group.on_news(since, behind(self.applied))
         elif self._groups and since < behind(self.applied):
-            self._announce(since)
+            self._notify_applied(since)
         if self._tentative:
-            self._announce_held()
+            self._notify_pending()
 
-    def _announce(self, since: Position) -> None:
+    def _notify_applied(self, since: Position) -> None:
         keys = self.events.keys
         positions = self.events.positions
-        by_stem: dict[bytes, list[int]] = {}
+        by_prefix: dict[bytes, list[int]] = {}
         for at in range(self.events.after(since), len(keys)):
-            for stem in self._stems_of(keys[at]):
-                by_stem.setdefault(stem, []).append(at)
-        for stem, near in by_stem.items():
+            for stem in self._prefixes_of(keys[at]):
+                by_prefix.setdefault(stem, []).append(at)
+        for stem, candidates in by_prefix.items():
             for group in self._groups[stem].values():
-                if len(near) > EVENTS_TRIED_MAX or any(group.filter.has(keys[one]) for one in near):
-                    group.on_news(behind(complete(positions[near[0]])), positions[near[-1]])
+                if len(candidates) > EVENTS_TRIED_MAX or any(
+                    group.filter.has(keys[offset]) for offset in candidates
+                ):
+                    group.on_news(behind(complete(positions[candidates[0]])), positions[candidates[-1]])
 
-    def _announce_held(self) -> None:
+    def _notify_pending(self) -> None:
         holder = self.replica.holder
-        keys = [write.key for write in holder.shown_after(self._held)]
-        self._held = {origin: holder.shown(origin) for origin in holder.positions()}
-        stems = {stem: None for key in keys for stem in self._stems_of(key)}
+        keys = [write.key for write in holder.shown_after(self._pending_seen)]
+        self._pending_seen = {origin: holder.shown(origin) for origin in holder.positions()}
+        prefixes = {stem: None for key in keys for stem in self._prefixes_of(key)}
         for group in (
-            group for stem in stems for group in self._groups[stem].values() if group.filter.tentative
+            group for stem in prefixes for group in self._groups[stem].values() if group.filter.tentative
         ):
-            for cursor in group.members:
-                cursor.on_held()
+            for watcher in group.members:
+                watcher.on_held()
 
-    def _stems_of(self, key: bytes) -> list[bytes]:
-        """Those that the key begins with: a look for each length that is in use."""
+    def _prefixes_of(self, key: bytes) -> list[bytes]:
+        """Return the groups' prefixes that match the key, with one lookup for each length in use."""
         return [
             key[:length]
-            for length in self._stem_lengths
+            for length in self._prefix_lengths
             if length <= len(key) and key[:length] in self._groups
         ]
 
     def _all(self) -> Iterator[FilterGroup]:
-        return (group for alike in self._groups.values() for group in alike.values())
+        return (group for same_prefix in self._groups.values() for group in same_prefix.values())

@@ -146,7 +146,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         restore(file, new, "--allow-underreplicated")
         try:
             new.start("n1")
-            assert new.cluster_id in harness.await_log(old, "n2", "heartbeat refused")
+            assert new.cluster_id in harness.await_log(old, "n2", "heartbeat rejected")
         finally:
             new.down()
 

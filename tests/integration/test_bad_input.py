@@ -216,8 +216,8 @@ async def _envelope(node: harness.NodeStubs, cluster: Playground, **changes: Any
 STRANGERS = [
     ({"cluster_id": "another-cluster"}, "belongs to cluster"),
     ({"cluster_id": ""}, "belongs to cluster"),
-    ({"protocol_version": 9}, "speaks level 9"),
-    ({"history": 1}, "another cluster that was founded"),
+    ({"protocol_version": 9}, "uses cluster version 9"),
+    ({"history": 1}, "another generation of cluster"),
     ({"from_node": "n9"}, "'n9' is not a peer"),
     ({"from_node": "n1"}, "'n1' is not a peer"),
     ({"to_node": "n3"}, "is for 'n3'"),

@@ -129,9 +129,9 @@ async def test_restarts_after_flushes_and_cuts_find_everything(cluster: Playgrou
 @pytest.mark.parametrize(
     ("flags", "words"),
     [
-        (lambda one: ("--cluster.id", "another-cluster"), "is of cluster"),
-        (lambda one: ("--node.name", "n2", "--node.listen", one.node("n2").address), "is of node"),
-        (lambda one: ("--cluster.shards", "16"), "is of number of shards"),
+        (lambda one: ("--cluster.id", "another-cluster"), "was created with cluster"),
+        (lambda one: ("--node.name", "n2", "--node.listen", one.node("n2").address), "was created with node"),
+        (lambda one: ("--cluster.shards", "16"), "was created with shard count"),
     ],
     ids=["another cluster", "another node", "other shards"],
 )

@@ -122,7 +122,7 @@ def test_copy_of_a_data_directory_ends_and_says_why(filled: Playground, tmp_path
     with contextlib.suppress(PlaygroundError):
         filled.start("n3")  # It may serve for a moment, until it has heard of its past.
     harness.until(lambda: filled.node("n3").state == "died", what="that the copy ends")
-    assert "n3 has run since this copy of its data directory was made" in filled.log_tail("n3")
+    assert "n3 is using a stale copy of its data directory" in filled.log_tail("n3")
 
 
 def test_removed_node_ends_and_stays_away(filled: Playground) -> None:

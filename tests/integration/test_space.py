@@ -205,6 +205,6 @@ def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> Non
             for number in range(180):
                 kv.put(f"fill/{number}", bytes(100_000), timeout=60)
             cluster.start("n3")
-            harness.await_log(cluster, "n3", "snapshot refused")
+            harness.await_log(cluster, "n3", "snapshot rejected")
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.await_agreement(cluster)

@@ -106,9 +106,15 @@ def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("identity", "words"),
     [
-        (Identity("play", "n1", "uid", 1, 8), "is of cluster play, the configuration says orders"),
-        (Identity("orders", "n2", "uid", 1, 8), "is of node n2, the configuration says n1"),
-        (Identity("orders", "n1", "uid", 1, 16), "is of number of shards 16, the configuration says 8"),
+        (
+            Identity("play", "n1", "uid", 1, 8),
+            "was created with cluster play, but the configuration says orders",
+        ),
+        (Identity("orders", "n2", "uid", 1, 8), "was created with node n2, but the configuration says n1"),
+        (
+            Identity("orders", "n1", "uid", 1, 16),
+            "was created with shard count 16, but the configuration says 8",
+        ),
     ],
 )
 def test_contents_of_somebody_else_are_a_problem(tmp_path: Path, identity: Identity, words: str) -> None:
@@ -175,7 +181,7 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert severities(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
     assert found[3].found.endswith(
-        "the store ends at index 0, the log begins at 11: entries between are missing"
+        "the store ends at index 0, but the log begins at 11, so the entries between are missing"
     )
     assert found[3].advice.startswith("Restore the whole data directory")
     store = LmdbStore(tmp_path / "store", 1024**3)

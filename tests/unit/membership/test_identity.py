@@ -101,9 +101,9 @@ def test_directory_is_the_member_that_the_map_says() -> None:
 @pytest.mark.parametrize(
     ("config", "words"),
     [
-        (make_config(cluster_id="play"), "is of cluster unit, the configuration says play"),
-        (make_config("n2"), "is of node n1, the configuration says n2"),
-        (make_config(shards=4), "is of number of shards 2, the configuration says 4"),
+        (make_config(cluster_id="play"), "was created with cluster unit, but the configuration says play"),
+        (make_config("n2"), "was created with node n1, but the configuration says n2"),
+        (make_config(shards=4), "was created with shard count 2, but the configuration says 4"),
     ],
 )
 def test_directory_of_somebody_else_is_refused(config: Config, words: str) -> None:

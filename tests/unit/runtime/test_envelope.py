@@ -33,7 +33,7 @@ def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> Pe
         "cluster_id": "c1",
         "uid": f"uid-{me}",
         "incarnation": 2,
-        "lives": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
+        "incarnations": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
         "check_start": lambda peer, mark, address: None,
         **fields,
     }
@@ -94,11 +94,11 @@ def test_sealed_message_has_the_type_of_its_protocol(message: Any, kind: int) ->
     ("changes", "says"),
     [
         ({"cluster_id": "other"}, "belongs to cluster c1"),
-        ({"cluster_id": ""}, "none"),
-        ({"protocol_version": 99}, "speaks level 99.*install a release that both know"),
-        ({"history": HISTORY + 1}, "another cluster that was founded as c1"),
-        ({"history": 0}, "does not say which founding"),
-        ({"to_node": "c"}, "this is a"),
+        ({"cluster_id": ""}, "unset"),
+        ({"protocol_version": 99}, "uses cluster version 99.*support a common version"),
+        ({"history": HISTORY + 1}, "another generation of cluster c1"),
+        ({"history": 0}, "did not state its generation"),
+        ({"to_node": "c"}, "a received a message for 'c'"),
         ({"from_node": "z"}, "not a peer of a"),
         ({"from_node": "a"}, "not a peer of a"),
         ({"from_node": ""}, "not a peer of a"),
@@ -119,7 +119,7 @@ def test_member_that_comes_back_without_its_disk_is_refused() -> None:
 def test_message_of_a_level_that_both_speak_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the cluster's level rises, some members have heard of it and some have not."""
     message = sealed(protocol_version=cluster_version.MAX_SUPPORTED + 1)
-    with pytest.raises(WrongCluster, match="speaks level"):
+    with pytest.raises(WrongCluster, match="uses cluster version"):
         envelopes().check(message)
     monkeypatch.setattr(cluster_version, "newest", lambda: cluster_version.MAX_SUPPORTED + 1)
     envelopes().check(message)
@@ -129,7 +129,7 @@ def test_refused_message_moves_neither_clock_nor_memory() -> None:
     """A stranger must not drag the clock along, or have its start remembered."""
     seen: list[int] = []
     saved: list[bool] = []
-    mine = envelopes(lives=IncarnationTracker({}, lambda: saved.append(True)))
+    mine = envelopes(incarnations=IncarnationTracker({}, lambda: saved.append(True)))
     mine.observe = lambda stamp: bool(seen.append(stamp)) or True
     heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[MARK])
     with pytest.raises(WrongCluster):

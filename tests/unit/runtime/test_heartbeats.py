@@ -27,7 +27,7 @@ MARKS = (11, 12)
 def life(incarnation: int) -> Heartbeats:
     """The stamping part of a node in this life."""
     made = Heartbeats.__new__(Heartbeats)
-    made._envelopes = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
+    made._headers = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
     return made
 
 
@@ -269,7 +269,7 @@ def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
             assert logs == []
             await asyncio.sleep(5.0)
             assert [(entry["event"], entry["peer"], entry["error"]) for entry in logs] == [
-                ("heartbeat refused", "n2", "another cluster")
+                ("heartbeat rejected", "n2", "another cluster")
             ]
             del peers.refusing["n2"]
             await asyncio.sleep(1.0)
@@ -286,9 +286,9 @@ async def test_node_that_hears_it_is_an_old_copy_ends() -> None:
     """It has forgotten what it promised, and must not take part for a moment more. That another one is a copy ends nobody
     else."""
     peers = Peers()
-    peers.heartbeats._on_refused("n2", OldCopy("n3 has run since", node="n3"))
+    peers.heartbeats._on_rejected("n2", OldCopy("n3 has run since", node="n3"))
     with pytest.raises(OldCopy):
-        peers.heartbeats._on_refused("n2", OldCopy("n1 has run since", node="n1"))
+        peers.heartbeats._on_rejected("n2", OldCopy("n1 has run since", node="n1"))
 
 
 @pytest.mark.interpreted

@@ -98,7 +98,7 @@ def test_old_copy_is_refused_however_often_it_is_started(starts_since: int, star
     directory.introduces_itself_to(known)
     for _ in range(starts_of_the_copy):
         copy.started()
-        with pytest.raises(OldCopy, match=r"Never start it again.*kvctl node replace n3") as refused:
+        with pytest.raises(OldCopy, match=r"Never start this copy again.*kvctl node replace n3") as refused:
             copy.introduces_itself_to(known)
         assert refused.value.metadata["node"] == "n3"  # (By this the node itself learns that it must end.)
     directory.speaks_to(known)

@@ -94,7 +94,7 @@ async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: py
     """Else its shard would have one copy fewer for as long as the peer hangs, and others wait for their turn."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.05)
     peer = Peer(2, 0.0)
-    with pytest.raises(PeerUnreachable, match="n2 has taken nothing of a snapshot"):
+    with pytest.raises(PeerUnreachable, match="transfer to n2 made no progress"):
         await deliver(peer)
     await asyncio.sleep(0)
     assert peer.ended

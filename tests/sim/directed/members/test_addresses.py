@@ -118,7 +118,7 @@ async def test_a_stale_file_does_not_replace_a_working_address(
         assert node.membership.addresses.of("n2") == OLD["n2"]
     cluster.nodes["n2"].kill()
     await cluster.until(lambda: node.membership.addresses.of("n2") == NEW["n2"])
-    with pytest.raises(PeerUnreachable, match="does not answer at its address in the cluster map"):
+    with pytest.raises(PeerUnreachable, match="is unreachable at its address in the cluster map"):
         await node.peers.transport.forward("n2", kv_pb2.PutRequest(key=b"key"), 1.0, 1)
     cluster.nodes["n2"].start()
     await settle(cluster)

@@ -51,7 +51,10 @@ async def test_stop_flushes_and_closes(nodes: InMemoryCluster) -> None:
 
 @pytest.mark.parametrize(
     ("which", "seconds", "left_out"),
-    [("log_worker", 0.7, ["the log hangs", "clock"]), ("store_worker", 0.5, ["not flushed"])],
+    [
+        ("log_worker", 0.7, ["WAL writes are stalled", "clock"]),
+        ("store_worker", 0.5, ["the flush did not finish"]),
+    ],
 )
 def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
     which: str, seconds: float, left_out: list[str]

@@ -134,8 +134,8 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
     await outrun()
     with (
         patch.object(receiver, "_install", install_late),
-        patch.object(sender.peers.snapshots._background, "on_loop", on_loop),
-        patch.object(receiver._background, "on_thread", on_thread),
+        patch.object(sender.peers.snapshots._pacer, "on_loop", on_loop),
+        patch.object(receiver._pacer, "on_thread", on_thread),
     ):
         cluster.network.heal()
         await cluster.until(lambda: receiver.installed == 2)
