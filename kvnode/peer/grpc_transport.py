@@ -256,8 +256,8 @@ class _Peer:
         self.address = address
         self.open_channel = open_channel
         self._loop = loop
-        self.quick = self._connect()
-        self.bulk = self._connect()
+        self.control = self._connect()
+        self.data = self._connect()
         self._overflow: list[_Connection] = []
         """Additional data connections. They are closed together with the first one."""
         self._closing = BackgroundTasks(loop)
@@ -267,11 +267,11 @@ class _Peer:
 
     def connection(self, kind: type) -> _Connection:
         """Return the connection for a request type."""
-        return self.bulk if PEER_RPCS[kind].type == DATA else self.quick
+        return self.data if PEER_RPCS[kind].type == DATA else self.control
 
-    def bulk_with_room(self) -> _Connection:
+    def data_with_room(self) -> _Connection:
         """Return a data connection that can start a unary call at once."""
-        for connection in (self.bulk, *self._overflow):
+        for connection in (self.data, *self._overflow):
             if connection.calls < CALLS_PER_CONNECTION_MAX:
                 return connection
         self._overflow.append(self._connect())
@@ -280,11 +280,11 @@ class _Peer:
     def renew(self, connection: _Connection) -> None:
         """Replace a connection with a new one. Do nothing if it has been replaced already."""
         old = [connection]
-        if connection is self.quick:
-            self.quick = self._connect()
-        elif connection is self.bulk:
+        if connection is self.control:
+            self.control = self._connect()
+        elif connection is self.data:
             old += self._overflow
-            self.bulk = self._connect()
+            self.data = self._connect()
             self._overflow = []
         else:
             return
@@ -295,9 +295,9 @@ class _Peer:
 
     def reconnect(self) -> None:
         """Open new connections for future calls. Unary calls in flight finish on the old ones."""
-        old = (self.quick, self.bulk, *self._overflow)
-        self.quick = self._connect()
-        self.bulk = self._connect()
+        old = (self.control, self.data, *self._overflow)
+        self.control = self._connect()
+        self.data = self._connect()
         self._overflow = []
         for connection in old:
             self._closing.start(
@@ -306,7 +306,7 @@ class _Peer:
 
     async def close(self) -> None:
         """Close all connections."""
-        for connection in (self.quick, self.bulk, *self._overflow):
+        for connection in (self.control, self.data, *self._overflow):
             await connection.close("this node is stopping")
         await self._closing.finish()
 
@@ -379,7 +379,7 @@ class GrpcTransport:
         if kind is members_pb2.IntroduceRequest and peer.connection(kind).is_backing_off:
             # Skip the reconnect backoff: an operator may have just started the peer and be waiting.
             peer.renew(peer.connection(kind))
-        connection = peer.bulk_with_room() if PEER_RPCS[kind].type == DATA else peer.quick
+        connection = peer.data_with_room() if PEER_RPCS[kind].type == DATA else peer.control
         return await connection.call(request, max(timeout, 0.001))
 
     def _peer(self, name: NodeName) -> _Peer:
@@ -391,7 +391,7 @@ class GrpcTransport:
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """Forward a client's request with its hop count, the access epoch and the trace context."""
         metadata = [(HOPS, str(hops)), (ACCESS_EPOCH, str(self.access_epoch)), *inject()]
-        return await self._peer(to).bulk_with_room().call(request, timeout, metadata)
+        return await self._peer(to).data_with_room().call(request, timeout, metadata)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """Open a watch stream on a new connection."""
@@ -405,7 +405,7 @@ class GrpcTransport:
     ) -> replication_pb2.InstallSnapshotResponse:
         """Stream a snapshot on the data connection."""
         try:
-            call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](
+            call = self._peer(to).data.methods[replication_pb2.InstallSnapshotRequest](
                 requests, timeout=timeout
             )
             response: replication_pb2.InstallSnapshotResponse = await call

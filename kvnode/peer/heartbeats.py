@@ -130,13 +130,13 @@ class Heartbeats:
                 self._reached,
             ):
                 table.pop(peer, None)
-            for table in (
+            for records in (
                 self._introduced,
                 self._ever_introduced,
                 self._introduction_stamps,
                 self._logged_rejections,
             ):
-                table.pop(peer, None)
+                records.pop(peer, None)
         for peer in [peer for peer in members if peer not in self._due]:
             self._due[peer] = None
             self._sent_round[peer] = 0
@@ -245,10 +245,10 @@ class Heartbeats:
         self._detector.reachability.fill_request(peer, request)
         if peer not in self._introduced:
             request.lives.extend(self._boot_ids)
-        callback = partial(self._driver.run, self._on_answer, peer, request.state, now)
+        callback = partial(self._driver.run, self._on_outcome, peer, request.state, now)
         self._transport.post(peer, request, HEARTBEAT_TIMEOUT, callback)
 
-    def _on_answer(
+    def _on_outcome(
         self, peer: NodeName, sent_state: message_pb2.NodeState, sent_at: Seconds, outcome: Any
     ) -> None:
         """Handle a heartbeat's response or error. `sent_state` is the state that the heartbeat reported."""

@@ -47,7 +47,7 @@ logger = structlog.get_logger(__name__)
 
 STALLED_AFTER: Seconds = 30.0
 """The time without progress after which a transfer is aborted. A dead peer's connection fails sooner."""
-LOOK_INTERVAL: Seconds = 0.5
+POLL_INTERVAL: Seconds = 0.5
 INSTALL_TIMEOUT: Seconds = 600.0
 """The timeout from the last chunk to the end of the installation."""
 SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
@@ -199,7 +199,7 @@ class Snapshots:
         sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
         try:
             while True:
-                await asyncio.wait((sending,), timeout=LOOK_INTERVAL)
+                await asyncio.wait((sending,), timeout=POLL_INTERVAL)
                 if sending.done():
                     return sending.result()
                 self._abort_if_blocking_others(to)

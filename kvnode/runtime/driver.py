@@ -217,9 +217,9 @@ class Driver:
         if not self._scheduled and not self._stopped:
             self._scheduled = True
             # Use the driver's own context, so that the batch does not inherit the first request's trace.
-            self.loop.call_soon(self.run, self._turn, context=self._context)
+            self.loop.call_soon(self.run, self._drain, context=self._context)
 
-    def _turn(self) -> None:
+    def _drain(self) -> None:
         self._scheduled = False
         if self._stopped:
             return

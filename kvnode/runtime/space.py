@@ -114,7 +114,8 @@ class Space(Subsystem):
         self.is_restricted = False
         """False if `admit` would accept any write within the headroom, so the fast path can skip it."""
         self.disk_usage = disk.usage()
-        self.capacity = self._last_capacity = capacity_of(self.disk_usage, storage)
+        self.capacity = capacity_of(self.disk_usage, storage)
+        self._last_capacity = self.capacity
         self._measured_at = driver.time()
         self.usage = store.usage()
         self.used_bytes = 0

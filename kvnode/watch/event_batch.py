@@ -18,9 +18,9 @@ The cost is estimated instead of measured, so that the simulator schedules the w
 VISIT_US = 3
 ENCODE_US = 10
 RESPONSE_US = 25
-LOOK_US = 0.3
+SKIP_US = 0.3
 """The estimated microseconds to poll a reader, encode an event, send a response, and skip an event or row."""
-LOOKS_MAX = 2_000
+EXAMINED_PER_BATCH_MAX = 2_000
 """The maximum number of events or rows that are examined for one batch."""
 
 

@@ -226,9 +226,9 @@ class WatchManager(Subsystem):
     def _schedule(self) -> None:
         if self._ready and not self._is_scheduled:
             self._is_scheduled = True
-            self.loop.call_soon(self._driver.run, self._turn, context=self._context)
+            self.loop.call_soon(self._driver.run, self._serve_streams, context=self._context)
 
-    def _turn(self) -> None:
+    def _serve_streams(self) -> None:
         budget = Budget()
         while self._ready and budget.left_us > 0:
             stream, _ = self._ready.popitem(last=False)

@@ -31,7 +31,7 @@ class WatchProxy:
         shard: Shard,
         wake: Callable[[], None],
     ) -> None:
-        self._feeds = multiplexer
+        self._multiplexer = multiplexer
         self._wake = wake
         self._unread: deque[kv_pb2.WatchResponse] = deque()
         self._served: kv_pb2.Served | None = None
@@ -63,7 +63,7 @@ class WatchProxy:
             raise self._error
         response = kv_pb2.WatchResponse()
         response.CopyFrom(self._unread.popleft())  # Copy the response, because equal watches share it.
-        self._feeds.on_read(self._shard_watch, response.cost)
+        self._multiplexer.on_read(self._shard_watch, response.cost)
         self._served = response.served
         for field in ("watch", "also", "cost"):
             response.ClearField(field)
@@ -76,7 +76,7 @@ class WatchProxy:
             return None
         response = kv_pb2.WatchResponse(state=MARK, served=self._served)
         response.served.ClearField("staleness_ms")
-        if not self._unread and (staleness := self._feeds.staleness(self._shard_watch)) < float("inf"):
+        if not self._unread and (staleness := self._multiplexer.staleness(self._shard_watch)) < float("inf"):
             response.served.staleness_ms = int(staleness * 1000) + 1
         return EventBatch(response.SerializeToString())
 
@@ -85,4 +85,4 @@ class WatchProxy:
 
     def close(self) -> None:
         """Cancel the remote watch."""
-        self._feeds.remove(self._shard_watch)
+        self._multiplexer.remove(self._shard_watch)

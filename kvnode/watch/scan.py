@@ -18,7 +18,7 @@ from kvnode.shard.event_buffer import behind
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.version import Version
 from kvnode.types import Index
-from kvnode.watch.event_batch import ENCODE_US, LOOKS_MAX, VISIT_US, Budget, is_full
+from kvnode.watch.event_batch import ENCODE_US, EXAMINED_PER_BATCH_MAX, VISIT_US, Budget, is_full
 from kvnode.watch.filter import Filter
 
 
@@ -38,7 +38,7 @@ class Scan:
     def fill(self, response: kv_pb2.WatchResponse, budget: Budget) -> None:
         """Add the next rows to the response. This may add none although the scan is not done."""
         size = 0
-        for key, version in islice(self._versions(), LOOKS_MAX):
+        for key, version in islice(self._versions(), EXAMINED_PER_BATCH_MAX):
             budget.left_us -= VISIT_US
             if version is not None and version.value is not None and version.place <= self.index:
                 size += len(key) + len(version.value)

@@ -21,7 +21,15 @@ from kvnode.shard.event_buffer import ORDINAL_BITS, WHOLE, Event, Position, behi
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
-from kvnode.watch.event_batch import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, EventBatch, is_full
+from kvnode.watch.event_batch import (
+    ENCODE_US,
+    EXAMINED_PER_BATCH_MAX,
+    SKIP_US,
+    VISIT_US,
+    Budget,
+    EventBatch,
+    is_full,
+)
 from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
 from kvnode.watch.watcher_group import BatchCache, WatcherGroup
@@ -261,9 +269,9 @@ class Watcher:
             position = history.positions[at]
             if position > group.last:
                 break
-            if at - first >= LOOKS_MAX and position & WHOLE == 1:
+            if at - first >= EXAMINED_PER_BATCH_MAX and position & WHOLE == 1:
                 return events, None, behind(complete(position))
-            budget.left_us -= LOOK_US
+            budget.left_us -= SKIP_US
             if not group.filter.has(history.keys[at]):
                 continue
             event = history.event(at)

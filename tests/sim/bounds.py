@@ -30,8 +30,8 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "TRANSACTIONS_COORDINATED_MAX", (4, 16)),
     (limits, "WATCH_PAGE_EVENTS_MAX", (1, 1, 3)),
     (subscription, "CREDIT", (4 * 1024, 32 * 1024)),
-    (watcher, "LOOKS_MAX", (1, 8)),
-    (scan, "LOOKS_MAX", (2, 8)),
+    (watcher, "EXAMINED_PER_BATCH_MAX", (1, 8)),
+    (scan, "EXAMINED_PER_BATCH_MAX", (2, 8)),
     (limits, "EXPIRE_MAX", (2, 4)),
 )
 

@@ -344,8 +344,8 @@ async def test_driver_drained_with_a_full_disk_waits_without_a_turn_until_there_
     await stage.turn(ready(1))
     await stage.written(OutOfSpace("full"))
     turns = []
-    turn = stage.driver._turn
-    monkeypatch.setattr(stage.driver, "_turn", lambda: (turns.append(1), turn()))
+    turn = stage.driver._drain
+    monkeypatch.setattr(stage.driver, "_drain", lambda: (turns.append(1), turn()))
     drained = asyncio.ensure_future(stage.driver.drained())
     for _ in range(20):
         await asyncio.sleep(0)

@@ -201,7 +201,7 @@ async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_aske
     answer = failure_detection_pb2.HeartbeatResponse(round=4, state=NODE_STATE_ACTIVE)
     answer.acks.add(shard=0, accepted=True)
     sent_at = asyncio.get_running_loop().time() - 1.0
-    peers.heartbeats._on_answer("n2", NODE_STATE_ACTIVE, sent_at, answer)
+    peers.heartbeats._on_outcome("n2", NODE_STATE_ACTIVE, sent_at, answer)
     assert confirmed == [(4, sent_at)]
     peers.heartbeats.stop()
 

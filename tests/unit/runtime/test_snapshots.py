@@ -44,7 +44,7 @@ class Peer:
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Tests do not wait for long."""
-    monkeypatch.setattr(snapshots, "LOOK_INTERVAL", 0.01)
+    monkeypatch.setattr(snapshots, "POLL_INTERVAL", 0.01)
 
 
 def sender_to(peer: Peer) -> Snapshots:

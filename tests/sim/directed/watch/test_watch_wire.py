@@ -46,8 +46,8 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     encoded = counted(monkeypatch, "show_event")
     asked = counted(monkeypatch, "has")
     sent = [0]
-    turn = watches._turn
-    monkeypatch.setattr(watches, "_turn", lambda: (turn(), sent.append(watches.events_sent)))
+    turn = watches._serve_streams
+    monkeypatch.setattr(watches, "_serve_streams", lambda: (turn(), sent.append(watches.events_sent)))
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
     assert (len(encoded), len(asked)) == (1, 3)
