@@ -67,7 +67,7 @@ class Heartbeats:
         """Create the sender. `boot_ids` identify this node's latest starts (see `runtime.incarnations`)."""
         self._driver = driver
         self._replicas = replicas
-        self._envelopes = headers
+        self._headers = headers
         self._transport = transport
         self._detector = detector
         self._interval = interval
@@ -150,7 +150,7 @@ class Heartbeats:
         earlier vote (see `runtime.incarnations`).
         """
         # One acceptance is enough. If a peer crashes and forgets it, this node introduces itself again.
-        return voters.has_won(dict.fromkeys((*self._ever_introduced, self._envelopes.me), True))
+        return voters.has_won(dict.fromkeys((*self._ever_introduced, self._headers.me), True))
 
     def stop(self) -> None:
         """Stop sending heartbeats."""
@@ -319,7 +319,7 @@ class Heartbeats:
         nodes do not all learn of a new member or incarnation at the same moment.
         """
         self._introduced.pop(peer, None)
-        if isinstance(error, OldCopy) and error.metadata.get("node") == self._envelopes.me:
+        if isinstance(error, OldCopy) and error.metadata.get("node") == self._headers.me:
             raise error
         reason = str(error)
         now = self._loop.time()
@@ -356,8 +356,8 @@ class Heartbeats:
             if request.echo == self._introduction_stamps.get(sender):
                 self._ever_introduced[sender] = None
             self._introduction_stamps[sender] = response.stamp
-        if 0 < request.message.map_epoch < self._envelopes.map.epoch:
-            response.map.CopyFrom(self._envelopes.map)
+        if 0 < request.message.map_epoch < self._headers.map.epoch:
+            response.map.CopyFrom(self._headers.map)
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
             heard_after = None  # This node cannot have issued a stamp from the future.
@@ -370,10 +370,10 @@ class Heartbeats:
         return response
 
     def _stamp(self, now: Seconds) -> int:
-        return self._envelopes.incarnation % LIVES << STAMP_BITS | int(now * 1000) % (1 << STAMP_BITS)
+        return self._headers.incarnation % LIVES << STAMP_BITS | int(now * 1000) % (1 << STAMP_BITS)
 
     def _time_of(self, echo: int) -> Seconds | None:
         """Return the local time of a stamp, or None if it is from another incarnation's clock."""
-        if echo >> STAMP_BITS != self._envelopes.incarnation % LIVES:
+        if echo >> STAMP_BITS != self._headers.incarnation % LIVES:
             return None
         return echo % (1 << STAMP_BITS) / 1000

@@ -143,7 +143,7 @@ def test_identity_of_each_life_of_a_node_fits_its_configuration(member: str) -> 
     identity = Identity("c", member, "u", 1, 8)
     identity.expect("c", "n3", 8, "there")
     for configured in (("other", "n3", 8), ("c", "n3", 9), *([("c", "n4", 8)] if member else [])):
-        with pytest.raises(WrongCluster, match="there is of"):
+        with pytest.raises(WrongCluster, match="there was created with"):
             identity.expect(*configured, "there")
 
 

@@ -42,7 +42,7 @@ def test_news_wake_who_waits_for_their_kind() -> None:
 
         def tell() -> None:
             released = [
-                *shards[1].released_by_state(1, holds_more=False),
+                *shards[1].released_by_state(1, has_new_pending=False),
                 *shards[1].released_by_leader(("n2", 1, False)),
             ]
             for reply in released:
