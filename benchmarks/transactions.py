@@ -57,13 +57,13 @@ def _operations(callers: int) -> Mapping[str, Operation]:
 
     def write(keys: Callable[[random.Random, int], list[str]]) -> Operation:
         def run(client: kvclient.AsyncClient, rng: random.Random, caller: int) -> Awaitable[object]:
-            return client.txn().then(*(kvclient.Put(key, "x" * 100) for key in keys(rng, caller))).run()
+            return client.txn().then(*(kvclient.Put(key, "x" * 100) for key in keys(rng, caller))).commit()
 
         return run
 
     def read(keys: Callable[[random.Random, int], list[str]]) -> Operation:
         def run(client: kvclient.AsyncClient, rng: random.Random, caller: int) -> Awaitable[object]:
-            return client.txn().then(*(kvclient.Get(key) for key in keys(rng, caller))).run()
+            return client.txn().then(*(kvclient.Get(key) for key in keys(rng, caller))).commit()
 
         return run
 

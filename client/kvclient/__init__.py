@@ -23,7 +23,7 @@ from kvclient._async.lease import AsyncLease
 from kvclient._async.lock import AsyncLock
 from kvclient._async.mirror import AsyncMirror
 from kvclient._async.session import AsyncSession
-from kvclient._async.transaction import AsyncTransaction
+from kvclient._async.transaction import AsyncOptimisticTransaction
 from kvclient._async.txn import AsyncTxn
 from kvclient._async.watch import AsyncWatch
 from kvclient._sync.batch import Batch
@@ -32,15 +32,15 @@ from kvclient._sync.lease import Lease
 from kvclient._sync.lock import Lock
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.session import Session
-from kvclient._sync.transaction import Transaction
+from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
-from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
+from kvclient.changes import ChangeCause, Change, ChangeKind, DeliveryLatency, Resync
 from kvclient.errors import (
     CompareFailed,
     Conflict,
     KvError,
-    LeaseEnded,
+    LeaseExpired,
     LockLost,
     LockTimeout,
     OutcomeUnknown,
@@ -54,12 +54,12 @@ from kvclient.types import (
     KeyValue,
     LeaseStatus,
     Location,
-    OperationResult,
-    OperationState,
+    WriteStatus,
+    WriteState,
     OperationStatistics,
     PutResult,
     RangePage,
-    Role,
+    ReplicaRole,
     Served,
     Statistics,
     SupersededReason,
@@ -76,11 +76,11 @@ __all__ = [
     "AsyncLock",
     "AsyncMirror",
     "AsyncSession",
-    "AsyncTransaction",
+    "AsyncOptimisticTransaction",
     "AsyncTxn",
     "AsyncWatch",
     "Batch",
-    "Cause",
+    "ChangeCause",
     "Change",
     "ChangeKind",
     "Client",
@@ -89,7 +89,7 @@ __all__ = [
     "Conflict",
     "Consistency",
     "Credentials",
-    "Delay",
+    "DeliveryLatency",
     "Delete",
     "DeleteResult",
     "Get",
@@ -100,7 +100,7 @@ __all__ = [
     "KeyValue",
     "KvError",
     "Lease",
-    "LeaseEnded",
+    "LeaseExpired",
     "LeaseStatus",
     "Location",
     "Lock",
@@ -108,8 +108,8 @@ __all__ = [
     "LockTimeout",
     "Mirror",
     "Operation",
-    "OperationResult",
-    "OperationState",
+    "WriteStatus",
+    "WriteState",
     "OperationStatistics",
     "OutcomeUnknown",
     "Put",
@@ -117,12 +117,12 @@ __all__ = [
     "Range",
     "RangePage",
     "Resync",
-    "Role",
+    "ReplicaRole",
     "Served",
     "Session",
     "Statistics",
     "SupersededReason",
-    "Transaction",
+    "OptimisticTransaction",
     "Txn",
     "TxnResult",
     "Value",

@@ -28,7 +28,7 @@ CALLS_END_WITHIN_S = 60.0
 def authenticated(open_with: Callable[[Credentials], Any], target: str, credentials: Credentials) -> Any:
     """A channel of the kind that `open_with` makes, as far as stubs use it. Raises `InvalidArgument` where a token would leave
     this host in the clear."""
-    if credentials.token and not credentials.authorities and not is_loopback(target):
+    if credentials.token and not credentials.ca_certs and not is_loopback(target):
         raise InvalidArgument(
             f"credentials: a token is sent to {target} only with TLS; give a directory with ca.crt besides"
         )
@@ -133,5 +133,5 @@ def _follower_of(credentials: Credentials) -> _Follower:
 
 def _is_valid_now(credentials: Credentials) -> bool:
     return not any(
-        one.validity_problem() for one in chain_with_root(credentials.certificate, credentials.authorities)
+        one.validity_problem() for one in chain_with_root(credentials.cert_chain, credentials.ca_certs)
     )

@@ -39,7 +39,7 @@ class SeedDiscovery:
         self._failed: dict[str, KvError] = {}
         self.rounds = 0
         """In which every address failed."""
-        self.refusal: KvError | None = None
+        self.permanent_error: KvError | None = None
         """What somebody answered who will not answer otherwise the next time: no kvnode, or one that does not want us."""
 
     def next(self, now: float) -> str | None:
@@ -66,7 +66,7 @@ class SeedDiscovery:
         self._asked.pop(node, None)
         self._failed[node] = error
         if not _retry.may_retry(error, is_repeatable=True):
-            self.refusal = error
+            self.permanent_error = error
         self._next_at = now
         if not self._left and not self._asked:
             self.rounds += 1
@@ -74,8 +74,8 @@ class SeedDiscovery:
 
     def failure(self) -> KvError:
         """Why there is no map yet, as an error of whoever waited for it."""
-        if self.refusal is not None:
-            return copy.copy(self.refusal)  # Many may raise it, each with a traceback of its own.
+        if self.permanent_error is not None:
+            return copy.copy(self.permanent_error)  # Many may raise it, each with a traceback of its own.
         failed = list(self._failed.values())
         if len(failed) == 1 == len(self._endpoints):
             return copy.copy(failed[0])

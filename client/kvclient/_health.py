@@ -23,7 +23,7 @@ AVOID_S_MAX = 2.0
 class NodeHealth:
     """One node's record."""
 
-    __slots__ = ("ask_at", "failures", "is_usable", "latency_s")
+    __slots__ = ("probe_at", "failures", "is_usable", "latency_s")
 
     def __init__(self) -> None:
         self.is_usable = True
@@ -31,15 +31,15 @@ class NodeHealth:
         """Of reads that the node answers by itself; 0 until one was measured, which makes a new node attractive."""
         self.failures = 0
         """In a row, without an operation that it answered in between."""
-        self.ask_at = 0.0
+        self.probe_at = 0.0
         """When an unusable node is due to be asked whether it is back."""
 
-    def on_answer(self) -> None:
+    def on_response(self) -> None:
         """It answered an operation."""
         self.is_usable = True
         self.failures = 0
 
-    def on_alive(self) -> None:
+    def on_probe_succeeded(self) -> None:
         """It answered a question about itself. Operations may fail there still, so its failures count on."""
         self.is_usable = True
 
@@ -58,7 +58,7 @@ class NodeHealth:
     def back_off(self, now: float, rng: random.Random) -> None:
         """Ask it after 0.1 s whether it is back, doubling to 2 s, with jitter."""
         self.failures += 1
-        self.ask_at = now + min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8)) * rng.uniform(
+        self.probe_at = now + min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8)) * rng.uniform(
             0.75, 1.25
         )
 
@@ -81,7 +81,7 @@ class Health:
     def is_usable(self, node: str, now: float) -> bool:
         """Whether it takes operations. One that does not, and whose time has come, is due from now on."""
         record = self.of(node)
-        if not record.is_usable and record.ask_at <= now:
+        if not record.is_usable and record.probe_at <= now:
             self._due[node] = None
         return record.is_usable
 
@@ -92,20 +92,20 @@ class Health:
         due = self._due
         self._due = {}
         for node in due:
-            self.of(node).ask_at = now + patience_s
+            self.of(node).probe_at = now + patience_s
         return tuple(due)
 
     def on_failure(self, node: str, now: float) -> None:
         """The node could not be reached or refused to serve."""
         self.of(node).on_failure(now, self._rng)
 
-    def on_silence(self, node: str, now: float) -> None:
+    def on_probe_failed(self, node: str, now: float) -> None:
         """The node was asked whether it is back, and did not say so."""
         record = self.of(node)
         record.is_usable = False
         record.back_off(now, self._rng)
 
-    def distrust(self, node: str) -> None:
+    def require_probe(self, node: str) -> None:
         """The address was only heard of: it must answer once before operations go there."""
         if node not in self._nodes:
             self.of(node).is_usable = False
@@ -119,7 +119,7 @@ class Health:
             return self._rng.choice(usable)
         return min(usable, key=lambda node: self.of(node).latency_s)
 
-    def least_hopeless(self, nodes: Sequence[str], not_this: str | None = None) -> str:
+    def next_to_probe(self, nodes: Sequence[str], not_this: str | None = None) -> str:
         """Where nobody is usable: the node that is due first. `not_this` only if it is the only one."""
         others = [node for node in nodes if node != not_this]
-        return min(others, key=lambda node: self.of(node).ask_at) if others else nodes[0]
+        return min(others, key=lambda node: self.of(node).probe_at) if others else nodes[0]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient.errors import InvalidArgument
-from kvclient.types import Bytes, Consistency, ConsistencyLike, consistency_of
+from kvclient.types import StrOrBytes, Consistency, ConsistencyLike, consistency_of
 from kvcommon.hashing import anchor_key
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class Method(NamedTuple):
 
 
 GET = Method("Get", "kvapi.v1.KV", False, "get")
-GET_IN_TURN = Method("Get", "kvapi.v1.KV", False, "")
+GET_RESERVED = Method("Get", "kvapi.v1.KV", False, "")
 """By itself: it may wait, and others in a batch would wait with it."""
 PUT = Method("Put", "kvapi.v1.KV", True, "put")
 DELETE = Method("Delete", "kvapi.v1.KV", True, "delete")
@@ -72,7 +72,7 @@ class Call:
             "attempt_deadline",
             "attempts",
             "consistency",
-            "continues",
+            "continues_txn",
             "deadline",
             "executes_once",
             "in_doubt",
@@ -82,7 +82,7 @@ class Call:
             "key",
             "method",
             "queued_s",
-            "recording",
+            "span",
             "renewals",
             "request",
             "request_id",
@@ -113,7 +113,7 @@ class Call:
         """It carries a request id: however often it is sent, it takes effect once."""
         self.is_repeatable = self.executes_once or not method.is_write
         """Trying it again does no harm, also when an attempt is in doubt."""
-        self.continues = False
+        self.continues_txn = False
         """It belongs to a transaction that has begun: others may wait for its end."""
         self.request_id: tuple[WriteSession, int] | None = None
         """As `_request_ids` remembers it, while the operation runs."""
@@ -134,16 +134,16 @@ class Call:
         """Of one that is never batched: `boot_time` before its latest attempt left."""
         self.queued_s = 0.0
         """How long it waited for a slot of a lane, in all attempts."""
-        self.recording: OperationSpan | None = None
+        self.span: OperationSpan | None = None
         """Of its trace; None: it is not recorded."""
 
     @property
-    def stands_in_line(self) -> bool:
+    def waits_for_reservation(self) -> bool:
         """It waits at the node until the key's turn has come."""
-        return self.method is GET_IN_TURN
+        return self.method is GET_RESERVED
 
 
-def get_call(key: Bytes, consistency: Consistency, max_staleness: float | None) -> Call:
+def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: float | None) -> Call:
     """A read of one key. Raises `InvalidArgument`."""
     raw = key_bytes(key)
     request = kv_pb2.GetRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
@@ -152,16 +152,16 @@ def get_call(key: Bytes, consistency: Consistency, max_staleness: float | None) 
     return Call(GET, request, raw, consistency, len(raw) + 64)
 
 
-def get_in_turn_call(key: bytes, turn: kv_pb2.Turn) -> Call:
+def reserved_get_call(key: bytes, turn: kv_pb2.Turn) -> Call:
     """A strong read by a transaction that will compare `key` at its commit."""
     request = kv_pb2.GetRequest(key=key, consistency=int(_STRONG), turn=turn)  # type: ignore[arg-type]
-    call = Call(GET_IN_TURN if turn.wait or turn.over else GET, request, key, _STRONG, len(key) + 96)
-    call.continues = call.stands_in_line
+    call = Call(GET_RESERVED if turn.wait or turn.over else GET, request, key, _STRONG, len(key) + 96)
+    call.continues_txn = call.waits_for_reservation
     return call
 
 
 def put_call(
-    key: Bytes, value: Bytes, consistency: Consistency, if_revision: int | None, acks: int | None
+    key: StrOrBytes, value: StrOrBytes, consistency: Consistency, if_revision: int | None, acks: int | None
 ) -> Call:
     """A write of one key. Raises `InvalidArgument`."""
     raw = key_bytes(key)
@@ -171,7 +171,7 @@ def put_call(
     return Call(PUT, request, raw, consistency, len(raw) + len(data) + 64)
 
 
-def delete_call(key: Bytes, consistency: Consistency, if_revision: int | None, acks: int | None) -> Call:
+def delete_call(key: StrOrBytes, consistency: Consistency, if_revision: int | None, acks: int | None) -> Call:
     """A deletion of one key. Raises `InvalidArgument`."""
     raw = key_bytes(key)
     request = kv_pb2.DeleteRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
@@ -180,7 +180,7 @@ def delete_call(key: Bytes, consistency: Consistency, if_revision: int | None, a
 
 
 def increment_call(
-    key: Bytes, by: int, low: int | None, high: int | None, consistency: Consistency, acks: int | None
+    key: StrOrBytes, by: int, low: int | None, high: int | None, consistency: Consistency, acks: int | None
 ) -> Call:
     """An addition to the number of one key. Raises `InvalidArgument`."""
     request = increment_request(key, by, low, high)
@@ -193,7 +193,7 @@ def increment_call(
     return Call(INCREMENT, request, request.key, consistency, len(request.key) + 96)
 
 
-def increment_request(key: Bytes, by: int, low: int | None, high: int | None) -> kv_pb2.IncrementRequest:
+def increment_request(key: StrOrBytes, by: int, low: int | None, high: int | None) -> kv_pb2.IncrementRequest:
     """What is added to which number, and between which bounds. Raises `InvalidArgument`."""
     request = kv_pb2.IncrementRequest(key=key_bytes(key), by=number_of("by", by))
     if low is not None:
@@ -206,9 +206,9 @@ def increment_request(key: Bytes, by: int, low: int | None, high: int | None) ->
 
 
 def range_call(
-    prefix: Bytes | None,
-    start: Bytes | None,
-    end: Bytes | None,
+    prefix: StrOrBytes | None,
+    start: StrOrBytes | None,
+    end: StrOrBytes | None,
     consistency: Consistency,
     max_staleness: float | None,
     *,
@@ -241,10 +241,10 @@ def range_call(
 
 
 def watch_request(
-    key: Bytes | None,
-    prefix: Bytes | None,
-    start: Bytes | None,
-    end: Bytes | None,
+    key: StrOrBytes | None,
+    prefix: StrOrBytes | None,
+    start: StrOrBytes | None,
+    end: StrOrBytes | None,
     level: Consistency,
     max_staleness: float | None,
 ) -> kv_pb2.WatchRequest:
@@ -281,7 +281,7 @@ def txn_call(
     call = Call(
         TXN if any(written) else TXN_READ_ONLY, request, None, Consistency.STRONG, anchor=anchor_key(request)
     )
-    call.continues = bool(turn)
+    call.continues_txn = bool(turn)
     return call
 
 
@@ -300,7 +300,7 @@ def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> s
     return written
 
 
-def operation_call(operation_id: str) -> Call:
+def write_status_call(operation_id: str) -> Call:
     """A question about an eventual write. Raises `InvalidArgument`."""
     if not isinstance(operation_id, str):
         raise invalid(
@@ -313,7 +313,7 @@ def operation_call(operation_id: str) -> Call:
     return Call(OPERATION, kv_pb2.OperationRequest(operation_id=operation_id), None, None)
 
 
-def locate_call(key: Bytes) -> Call:
+def locate_call(key: StrOrBytes) -> Call:
     """A question about a key's place. Raises `InvalidArgument`."""
     return Call(LOCATE, cluster_pb2.LocateRequest(key=key_bytes(key)), None, None)
 
@@ -323,7 +323,7 @@ def topology_call() -> Call:
     return Call(TOPOLOGY, cluster_pb2.TopologyRequest(), None, None)
 
 
-def key_bytes(key: Bytes) -> bytes:
+def key_bytes(key: StrOrBytes) -> bytes:
     """A key, checked. Raises `InvalidArgument`."""
     raw = _bytes("key", key)
     if not 0 < len(raw) <= KEY_SIZE_BYTES_MAX:
@@ -331,7 +331,7 @@ def key_bytes(key: Bytes) -> bytes:
     return raw
 
 
-def value_bytes(value: Bytes) -> bytes:
+def value_bytes(value: StrOrBytes) -> bytes:
     """A value, checked. Raises `InvalidArgument`."""
     raw = _bytes("value", value)
     if len(raw) > VALUE_SIZE_BYTES_MAX:
@@ -339,7 +339,7 @@ def value_bytes(value: Bytes) -> bytes:
     return raw
 
 
-def content(value: Bytes, document: Any) -> Bytes:
+def content(value: StrOrBytes, document: Any) -> StrOrBytes:
     """What to write: `value`, or `document` as JSON; the other one is `MISSING`. Raises `InvalidArgument`."""
     if (value is MISSING) == (document is MISSING):
         raise invalid(
@@ -366,7 +366,7 @@ def staleness_ms(consistency: Consistency, max_staleness: float | None) -> int:
     return int(max_staleness * 1e3 + 1e-6)
 
 
-def read_level(
+def read_consistency(
     asked: ConsistencyLike | None, max_staleness: float | None, default: Consistency
 ) -> Consistency:
     """The level of a read: as asked; bounded where only a staleness is given; else the default.
@@ -437,7 +437,7 @@ def _is_whole(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
-def _bytes(field: str, data: Bytes) -> bytes:
+def _bytes(field: str, data: StrOrBytes) -> bytes:
     if isinstance(data, bytes):
         return data
     if isinstance(data, str):

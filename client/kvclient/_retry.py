@@ -17,11 +17,11 @@ import random
 
 from kvclient._routing import STALLED_S_MIN
 from kvclient._status import CONNECT_FAILED, CONNECTION_LOST, unknown
-from kvclient.errors import CompareFailed, KvError, NotSentInTime
+from kvclient.errors import CompareFailed, KvError, QueueTimeout
 
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 1.0
-DAMAGED_ATTEMPTS_MAX = 6
+CORRUPT_ATTEMPTS_MAX = 6
 
 AT_ONCE = frozenset(("NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, CONNECTION_LOST))
 """The next attempt goes elsewhere: the first one need not wait."""
@@ -45,9 +45,9 @@ def may_retry(error: KvError, *, is_repeatable: bool, in_doubt: bool = False) ->
     return reason in REPEATABLE_RETRYABLE or (in_doubt and reason == "CONFLICT")
 
 
-def may_find_whole(error: KvError, attempt: int) -> bool:
+def may_retry_corruption(error: KvError, attempt: int) -> bool:
     """Whether a row is damaged on a node, and another replica, or the next leader, is worth asking."""
-    return error.reason == "CORRUPT" and error.definite and attempt < DAMAGED_ATTEMPTS_MAX
+    return error.reason == "CORRUPT" and error.definite and attempt < CORRUPT_ATTEMPTS_MAX
 
 
 def is_overload(error: KvError, waited_s: float) -> bool:
@@ -58,7 +58,7 @@ def is_overload(error: KvError, waited_s: float) -> bool:
 
 def final_error(error: KvError, before: KvError | None, *, in_doubt: bool) -> KvError:
     """What the caller is told when `error` ended the last attempt and `before` the one before it."""
-    if before is not None and isinstance(error, NotSentInTime):
+    if before is not None and isinstance(error, QueueTimeout):
         error = before  # What kept it from succeeding says more than that the time is over.
     if in_doubt and error.definite and not isinstance(error, CompareFailed):
         return unknown(
@@ -67,7 +67,7 @@ def final_error(error: KvError, before: KvError | None, *, in_doubt: bool) -> Kv
     return error
 
 
-def pause_before(error: KvError, attempt: int, rng: random.Random) -> float:
+def backoff_after(error: KvError, attempt: int, rng: random.Random) -> float:
     """Seconds to wait before attempt number `attempt` + 1 (the first attempt is 1).
 
     Exponential from 20 ms to 1 s with jitter over the upper half, never less than what the server asked for; a first redirect

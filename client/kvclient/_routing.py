@@ -112,7 +112,7 @@ class Router:
     def nearest(self, now: float, not_this: str | None = None) -> str:
         """The nearest usable address of all, or the least hopeless one."""
         nodes = self.nodes
-        return self.health.nearest(nodes, now, not_this) or self.health.least_hopeless(nodes, not_this)
+        return self.health.nearest(nodes, now, not_this) or self.health.next_to_probe(nodes, not_this)
 
     def shard_for(self, call: Call) -> int | None:
         """The shard that takes `call`; None: any node does, or it is not known."""
@@ -137,7 +137,7 @@ class Router:
                         new.leaders[shard] = old.leaders[shard]
         for address in new.nodes:
             if address not in self.endpoints:
-                self.health.distrust(address)
+                self.health.require_probe(address)
         for address in new.down:
             self.health.on_failure(address, now)
         self.map = new

@@ -28,7 +28,7 @@ class SessionToken:
         """The tokens that `current` joins: give them back to `on_answer`."""
         return tuple(self._parts)
 
-    def on_answer(self, sent: tuple[bytes, ...], received: Iterable[bytes]) -> None:
+    def on_response(self, sent: tuple[bytes, ...], received: Iterable[bytes]) -> None:
         """An answer's tokens (one, or one a shard) cover those that its request carried. Empty ones say nothing."""
         arrived = [token for token in received if token]
         if not arrived:

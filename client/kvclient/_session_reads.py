@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import DELETE, GET, GET_IN_TURN, INCREMENT, PUT, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._requests import DELETE, GET, GET_RESERVED, INCREMENT, PUT, RANGE, TXN, TXN_READ_ONLY, Call
 
 READS_MAX = 1_024
 """Beyond this, the oldest reads are remembered as reads of all keys. That starts some watches earlier than needed."""
@@ -83,7 +83,7 @@ class SessionReads:
             self._record_page(request, response)
         elif call.method is TXN or call.method is TXN_READ_ONLY:
             self._record_txn(request, response)
-        elif call.method is GET or call.method is GET_IN_TURN:
+        elif call.method is GET or call.method is GET_RESERVED:
             self._add(
                 Span.of_key(request.key), _Read({response.served.shard: response.served.revision}, True)
             )

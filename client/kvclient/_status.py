@@ -46,15 +46,15 @@ _BY_REASON: dict[str, type[KvError]] = {
         errors.Conflict,
         errors.CompareFailed,
         errors.NotANumber,
-        errors.SessionExpired,
-        errors.SessionLost,
+        errors.RequestIdExpired,
+        errors.SessionInvalid,
         errors.Overloaded,
         errors.NoSpace,
         errors.InvalidArgument,
         errors.DeadlineExceeded,
         errors.Compacted,
-        errors.LeaseEnded,
-        errors.Corrupt,
+        errors.LeaseExpired,
+        errors.DataLoss,
         errors.WrongCluster,
         errors.PermissionDenied,
         errors.Unauthenticated,
@@ -76,7 +76,7 @@ _BY_CODE: dict[grpc.StatusCode, type[KvError]] = {
     grpc.StatusCode.UNAUTHENTICATED: errors.Unauthenticated,
     grpc.StatusCode.PERMISSION_DENIED: errors.PermissionDenied,
     grpc.StatusCode.INVALID_ARGUMENT: errors.InvalidArgument,
-    grpc.StatusCode.DATA_LOSS: errors.Corrupt,
+    grpc.StatusCode.DATA_LOSS: errors.DataLoss,
     grpc.StatusCode.CANCELLED: errors.ClientClosed,
     grpc.StatusCode.RESOURCE_EXHAUSTED: errors.Overloaded,
 }
@@ -143,7 +143,7 @@ def failure_of_call(
             return Failure(
                 code, problem.cause, reason, {TLS_ADVICE: problem.advice, "grpc_message": message}, None
             )
-        if not credentials.authorities and _HUNG_UP.search(message):
+        if not credentials.ca_certs and _HUNG_UP.search(message):
             return Failure(
                 code, _in_words(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None
             )

@@ -42,7 +42,7 @@ from kvclient.types import Consistency
 Metadata = tuple[tuple[str, str], ...]
 Attributes = dict[str, AttributeValue]
 
-ASK_AGAIN = 64
+PROVIDER_CHECK_INTERVAL = 64
 """Operations after which a client that found no tracing set up looks again."""
 OFFSET_S_MAX = 1.0
 """How old the offset between the clocks may be."""
@@ -91,7 +91,7 @@ class Tracing:
             return None
         recording = self._record(tracer, call.method, call.consistency, call.started)
         if recording is not None and call.key is not None:
-            recording.facts["kvnode.key.size"] = len(call.key)
+            recording.attributes["kvnode.key.size"] = len(call.key)
         return recording
 
     def start_many(self, calls: Sequence[Call], started: float) -> OperationSpan | None:
@@ -102,7 +102,7 @@ class Tracing:
         levels = {call.consistency for call in calls}
         recording = self._record(tracer, BATCH, levels.pop() if len(levels) == 1 else None, started)
         if recording is not None and len(calls) > 1:
-            recording.facts["db.operation.batch.size"] = len(calls)
+            recording.attributes["db.operation.batch.size"] = len(calls)
         return recording
 
     def _record(
@@ -124,7 +124,7 @@ class Tracing:
         """None: nobody set up tracing (yet; asked again now and then, since asking costs more than the rest)."""
         if self._found is None:
             self._asked += 1
-            if self._asked % ASK_AGAIN == 1:
+            if self._asked % PROVIDER_CHECK_INTERVAL == 1:
                 provider = self._provider or trace.get_tracer_provider()
                 if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
                     self._found = provider.get_tracer("kvclient")
@@ -150,12 +150,12 @@ class OperationSpan:
             "_stage",
             "_tracer",
         ),
-        *("facts", "span"),
+        *("attributes", "span"),
     )
 
     def __init__(self, tracer: Tracer, span: Span, offset_ns: int, started: float) -> None:
         self.span = span
-        self.facts: Attributes = {}
+        self.attributes: Attributes = {}
         """Attributes that the operation's span gets when it ends."""
         self._tracer = tracer
         self._context = trace.set_span_in_context(span)
@@ -168,41 +168,41 @@ class OperationSpan:
         self._open: set[Span] = set()
         """The calls under way. Whoever takes one out ends it."""
 
-    def open(self) -> None:
+    def start_discovery(self) -> None:
         """Wait for the map of the cluster."""
-        self.settle()
+        self.end_stage()
         self._stage = OPEN
 
-    def begin(self, attempt: int, shard: int | None) -> None:
+    def start_attempt(self, attempt: int, shard: int | None) -> None:
         """Attempt number `attempt` begins, for a key of `shard` if that is known. (The first may have: with the wait for the
         operation's turn.)"""
         if self._stage != QUEUE:
-            self.settle()
+            self.end_stage()
             self._attempt = attempt
             self._attempt_at = self._at
             self._stage = QUEUE
         if shard is not None:
-            self.facts["kvnode.shard"] = shard
+            self.attributes["kvnode.shard"] = shard
 
-    def leave(self, at: float, place: ServerAttributes, facts: Mapping[str, AttributeValue]) -> Span:
+    def start_call(self, at: float, place: ServerAttributes, facts: Mapping[str, AttributeValue]) -> Span:
         """The operation leaves for `place`; returns the span of its call."""
         self._emit(QUEUE, self._attempt_at, at)
         self._at = at
         self._stage = CALL
-        self.facts |= place.peer
+        self.attributes |= place.peer
         described = {"kvnode.stage": CALL, "kvnode.attempt": self._attempt, **place.server, **facts}
-        call = self.start_below(CALL, at, described)
+        call = self.start_child(CALL, at, described)
         self._open.add(call)
         return call
 
-    def answer(self, call: Span, at: float, error: BaseException | None) -> None:
+    def end_call(self, call: Span, at: float, error: BaseException | None) -> None:
         """The call ended, before its caller goes on; nothing if that one has left already."""
         if self._end_call(call, at, error):
             self._at = at
             if not self._open:
                 self._stage = RESUME
 
-    def settle(self, error: BaseException | None = None) -> None:
+    def end_stage(self, error: BaseException | None = None) -> None:
         """The stage, and with it as a rule the attempt, is over for its caller: well, or with `error`."""
         now = time.monotonic()
         for call in tuple(self._open):
@@ -213,24 +213,24 @@ class OperationSpan:
             self._at = now
             self._stage = ""
 
-    def pause(self, error: KvError) -> None:
+    def start_backoff(self, error: KvError) -> None:
         """Wait before another attempt, because of `error`."""
         self._stage = PAUSE
         self._paused_by = error.reason
 
     def end(self, attempts: int, error: BaseException | None) -> None:
         """The operation ended, well or with `error`: where its last stage did."""
-        self.settle(error)
-        self.facts["kvnode.attempts"] = attempts
+        self.end_stage(error)
+        self.attributes["kvnode.attempts"] = attempts
         if error is None:
-            self.facts["rpc.response.status_code"] = "OK"
+            self.attributes["rpc.response.status_code"] = "OK"
         elif isinstance(error, KvError):
-            self.facts["rpc.response.status_code"] = error.code.name
-            self.facts["db.response.status_code"] = error.reason
-        self.span.set_attributes(self.facts)
+            self.attributes["rpc.response.status_code"] = error.code.name
+            self.attributes["db.response.status_code"] = error.reason
+        self.span.set_attributes(self.attributes)
         self._close(self.span, self._at, error)
 
-    def start_below(
+    def start_child(
         self,
         name: str,
         at: float,
@@ -265,7 +265,7 @@ class OperationSpan:
         if stage == PAUSE:
             described["error.type"] = self._paused_by
             error = None
-        self._close(self.start_below(stage, since, described), until, error)
+        self._close(self.start_child(stage, since, described), until, error)
 
     def _close(self, span: Span, at: float, error: BaseException | None) -> None:
         _end(span, self.wall_ns(at), error)
@@ -296,14 +296,14 @@ class RpcSpans:
                 facts["db.operation.batch.size"] = len(own)
             elif size > 1:
                 facts["kvnode.batch.index"] = own[0]
-            self._legs.append((recording, recording.leave(at, place, facts), own))
+            self._legs.append((recording, recording.start_call(at, place, facts), own))
 
     @property
     def metadata(self) -> Metadata | None:
         """Of the RPC."""
         return metadata_of(self._batch if self._batch is not None else self._legs[0][1])
 
-    def mark(self, request: kv_pb2.BatchRequest) -> None:
+    def inject(self, request: kv_pb2.BatchRequest) -> None:
         """Give each recorded operation of the Batch its own trace context."""
         for _, call, own in self._legs:
             traceparent = _traceparent(call.get_span_context())
@@ -316,17 +316,17 @@ class RpcSpans:
             self._batch.set_attribute("rpc.response.status_code", "OK" if error is None else error.code.name)
             _end(self._batch, self._first.wall_ns(at), error)
         for recording, call, own in self._legs:
-            recording.answer(
+            recording.end_call(
                 call, at, next((errors[index] for index in own if errors[index] is not None), None)
             )
 
 
-def leave(calls: Sequence[Call], at: float, place: ServerAttributes) -> RpcSpans | None:
+def start_rpc(calls: Sequence[Call], at: float, place: ServerAttributes) -> RpcSpans | None:
     """One RPC to `place` carries `calls`, from the lane, at `at`. None if none of them is recorded."""
     indexes: dict[OperationSpan, list[int]] = {}
     for index, call in enumerate(calls):
-        if call.recording is not None:
-            indexes.setdefault(call.recording, []).append(index)
+        if call.span is not None:
+            indexes.setdefault(call.span, []).append(index)
     return RpcSpans(indexes, len(calls), at, place) if indexes else None
 
 
@@ -357,7 +357,7 @@ def _start_batch(
     described = {**_described(BATCH, None), "db.operation.batch.size": size, **place.peer}
     if len(recordings) > LINKS_MAX:
         described["kvnode.batch.unlinked"] = len(recordings) - LINKS_MAX
-    return first.start_below(BATCH.name, at, described, SpanKind.CLIENT, links)
+    return first.start_child(BATCH.name, at, described, SpanKind.CLIENT, links)
 
 
 @functools.cache

@@ -69,7 +69,7 @@ class RecentWrites:
             if call.key in self._tokens:
                 call.request.session = self._tokens[call.key][1]
 
-    def on_answers(self, calls: Sequence[Call], answers: Sequence[Any | KvError]) -> None:
+    def on_results(self, calls: Sequence[Call], answers: Sequence[Any | KvError]) -> None:
         """Remember the tokens of the eventual writes that were accepted."""
         now = time.monotonic()
         for call, answer in zip(calls, answers, strict=True):

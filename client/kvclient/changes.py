@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import key_bytes
-from kvclient.types import Bytes, KeyValue, SupersededReason, key_value_from, superseded_reason_from
+from kvclient.types import StrOrBytes, KeyValue, SupersededReason, key_value_from, superseded_reason_from
 from kvcommon.hashing import shard_of
 
 
@@ -21,7 +21,7 @@ class ChangeKind(StrEnum):
     """An eventual write took no effect: nothing has changed."""
 
 
-class Cause(StrEnum):
+class ChangeCause(StrEnum):
     """What made a change; in the protocol's order."""
 
     SNAPSHOT = "snapshot"
@@ -34,7 +34,7 @@ class Cause(StrEnum):
     REVOKED = "revoked"
 
 
-class Delay(NamedTuple):
+class DeliveryLatency(NamedTuple):
     """Where a change spent its time. Each part is measured on one clock; the ways over the network to and from clients are in
     none. Changes that came together have the parts of the first."""
 
@@ -57,15 +57,15 @@ class Change(NamedTuple):
     """One write of one key."""
 
     kind: ChangeKind
-    item: KeyValue
+    kv: KeyValue
     """The key with what it holds now; of a deletion: without a value; of a superseded write: what it would have held."""
     previous: KeyValue | None
     """With `previous=True`: what it held before, if it existed."""
-    cause: Cause
+    cause: ChangeCause
     shard: int
-    place: int
+    revision: int
     """Log index of the entry that made it take effect; 0: it is tentative."""
-    more: bool
+    txn_continues: bool
     """The same entry has another change for this watch: a transaction's changes of one shard end with one that is false."""
     transaction_id: str
     """Of a transaction over several shards."""
@@ -76,26 +76,26 @@ class Change(NamedTuple):
     """W3C Trace Context of the write, if it had any."""
     node: str
     """Who told it."""
-    delay: Delay
+    delay: DeliveryLatency
 
     @property
     def key(self) -> bytes:
         """Which one."""
-        return self.item.key
+        return self.kv.key
 
     @property
     def value(self) -> bytes:
         """Empty of a deletion, and with `keys_only`."""
-        return self.item.value
+        return self.kv.value
 
     @property
     def text(self) -> str:
         """The value as UTF-8 text. Raises `UnicodeDecodeError`."""
-        return self.item.text
+        return self.kv.text
 
     def json(self) -> Any:
-        """What the value says as JSON. Raises `NotJson`."""
-        return self.item.json()
+        """What the value says as JSON. Raises `InvalidJson`."""
+        return self.kv.json()
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +109,7 @@ class Resync:
     keys: frozenset[bytes] = field(repr=False)
     """All watched keys that exist in the shard."""
 
-    def is_gone(self, key: Bytes) -> bool:
+    def is_gone(self, key: StrOrBytes) -> bool:
         """Whether a watched key belongs to that shard and does not exist."""
         raw = key_bytes(key)
         return shard_of(raw, self.shards) == self.shard and raw not in self.keys
@@ -124,7 +124,7 @@ class Resync:
 
 
 _KINDS = dict(enumerate(ChangeKind, 1))
-_CAUSES = dict(enumerate(Cause))
+_CAUSES = dict(enumerate(ChangeCause))
 
 
 def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float) -> Change:
@@ -135,7 +135,7 @@ def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread
         _KINDS[event.kind],
         key_value_from(event.item),
         key_value_from(event.previous) if event.HasField("previous") else None,
-        _CAUSES.get(event.cause, Cause.WRITE),
+        _CAUSES.get(event.cause, ChangeCause.WRITE),
         served.shard,
         event.place,
         event.more,
@@ -144,7 +144,7 @@ def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread
         superseded_reason_from(event.reason),
         event.traceparent,
         served.node,
-        Delay(
+        DeliveryLatency(
             response.commit_us / 1e6,
             response.commit_node,
             response.waited_us / 1e6 - blocked_s,

@@ -180,7 +180,7 @@ class NotANumber(KvError):
     advice = "Numbers are whole, in decimal digits: write one first."
 
 
-class SessionExpired(KvError):
+class RequestIdExpired(KvError):
     """The servers do not know any more whether the write was executed under its id, or its clock is off: it was not executed.
 
     The client gives a write another id and tries again, as long as no attempt is in doubt; this comes after several times.
@@ -199,7 +199,7 @@ class SessionExpired(KvError):
         return clock if clock < 1 << 64 else 0
 
 
-class SessionLost(KvError):
+class SessionInvalid(KvError):
     """The session belongs to another cluster, or to one that no longer exists and was made anew: nothing was done."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
@@ -239,7 +239,7 @@ class InvalidArgument(KvError, ValueError):
         return self.metadata.get("field", "")
 
 
-class NotJson(KvError, ValueError):
+class InvalidJson(KvError, ValueError):
     """The value that was read is no JSON."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
@@ -256,11 +256,11 @@ class DeadlineExceeded(KvError):
     advice = "Allow more time, or ask less of the cluster at once."
 
 
-class NotSentInTime(DeadlineExceeded):
+class QueueTimeout(DeadlineExceeded):
     """The deadline passed in this client; the node heard nothing."""
 
 
-class LeaseEnded(KvError):
+class LeaseExpired(KvError):
     """The lease has expired or was revoked, for good, or its holder cannot be sure of it any more; nothing was written."""
 
     default_code = grpc.StatusCode.FAILED_PRECONDITION
@@ -269,7 +269,7 @@ class LeaseEnded(KvError):
     advice = "Take a new lease, and put its keys again."
 
 
-class LockLost(LeaseEnded):
+class LockLost(LeaseExpired):
     """The lock, or the place in its line, is gone: somebody else may hold it by now."""
 
     default_reason = "LOCK_LOST"
@@ -292,7 +292,7 @@ class Compacted(KvError):
     advice = "Read the present state and go on from there."
 
 
-class Corrupt(KvError):
+class DataLoss(KvError):
     """Stored bytes are not what was written. The node repairs the shard from its peers, if it has any."""
 
     default_code = grpc.StatusCode.DATA_LOSS

@@ -28,7 +28,7 @@ from kvclient._requests import (
     revision_of,
     value_bytes,
 )
-from kvclient.types import Bytes, Consistency
+from kvclient.types import StrOrBytes, Consistency
 
 T = TypeVar("T")
 
@@ -76,7 +76,7 @@ class Key:
 
     __slots__ = ("_key",)
 
-    def __init__(self, key: Bytes) -> None:
+    def __init__(self, key: StrOrBytes) -> None:
         self._key = key_bytes(key)
 
     @property
@@ -142,12 +142,12 @@ class _Operand(Generic[T]):
         )
 
 
-class ValueOf(_Operand[Bytes]):
+class ValueOf(_Operand[StrOrBytes]):
     """A key's value, to be compared with bytes or str."""
 
     __slots__ = ()
 
-    def _compare(self, operator: str, operand: Bytes) -> Compare:
+    def _compare(self, operator: str, operand: StrOrBytes) -> Compare:
         return Compare(self._key, "value", operator, value_bytes(operand))
 
 
@@ -185,8 +185,8 @@ class Put:
 
     def __init__(
         self,
-        key: Bytes,
-        value: Bytes = MISSING,
+        key: StrOrBytes,
+        value: StrOrBytes = MISSING,
         *,
         json: Any = MISSING,
         ttl: Duration | None = None,
@@ -217,7 +217,7 @@ class Get:
 
     key: bytes
 
-    def __init__(self, key: Bytes) -> None:
+    def __init__(self, key: StrOrBytes) -> None:
         _set(self, key=key_bytes(key))
 
     def encoded(self) -> kv_pb2.BatchOperation:
@@ -231,7 +231,7 @@ class Delete:
 
     key: bytes
 
-    def __init__(self, key: Bytes) -> None:
+    def __init__(self, key: StrOrBytes) -> None:
         _set(self, key=key_bytes(key))
 
     def encoded(self) -> kv_pb2.BatchOperation:
@@ -254,7 +254,7 @@ class Increment:
 
     def __init__(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         by: int = 1,
         *,
         min: int | None = None,
@@ -291,7 +291,7 @@ class Range:
     """0: 100."""
     keys_only: bool
 
-    def __init__(self, *, prefix: Bytes, limit: int = 0, keys_only: bool = False) -> None:
+    def __init__(self, *, prefix: StrOrBytes, limit: int = 0, keys_only: bool = False) -> None:
         if prefix is None:
             raise invalid("prefix", "is missing; all keys have the prefix b''")
         request = range_call(

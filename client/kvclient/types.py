@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvclient.errors import InternalError, InvalidArgument, NotJson
+from kvclient.errors import InternalError, InvalidArgument, InvalidJson
 from kvcommon.histogram import Histogram, merged
 
 
@@ -39,7 +39,7 @@ class Consistency(_Named):
     """Reads only: at most `max_staleness` behind."""
 
 
-class Role(_Named):
+class ReplicaRole(_Named):
     """The part a node plays in a shard; the numbers are the protocol's."""
 
     UNSPECIFIED = 0
@@ -49,7 +49,7 @@ class Role(_Named):
     LEARNER = 4
 
 
-class OperationState(_Named):
+class WriteState(_Named):
     """Where an eventual write is on its way into its shard's log; the numbers are the protocol's."""
 
     UNSPECIFIED = 0
@@ -79,7 +79,7 @@ WriteConsistency = Consistency | Literal["strong", "eventual"]
 """A level of writes, or its name."""
 ConsistencyLike = Consistency | Literal["strong", "eventual", "session", "bounded"]
 """Any level, or its name."""
-Bytes = bytes | str
+StrOrBytes = bytes | str
 """Keys and values; text is sent as UTF-8."""
 
 _BY_NAME: dict[str, Consistency] = {level.name.lower(): level for level in Consistency}
@@ -101,7 +101,7 @@ class Served(NamedTuple):
 
     node: str
     """Name of the node."""
-    role: Role
+    role: ReplicaRole
     """Its role in the shard at that moment."""
     consistency: Consistency | None
     """What was really served; never weaker than asked."""
@@ -130,7 +130,7 @@ class Value(NamedTuple):
     """From an eventual write that has no place in the log yet: it may still be superseded."""
     served: Served
     key: bytes = b""
-    ttl: float | None = None
+    ttl_remaining: float | None = None
     """Seconds that are left of its time, or its lease's; None: it stays."""
     lease: int = 0
 
@@ -140,7 +140,7 @@ class Value(NamedTuple):
         return self.value.decode()
 
     def json(self) -> Any:
-        """What the value says as JSON. Raises `NotJson`."""
+        """What the value says as JSON. Raises `InvalidJson`."""
         return _json(self.key, self.value)
 
 
@@ -165,7 +165,7 @@ class KeyValue(NamedTuple):
     version: int
     hlc: int
     tentative: bool
-    ttl: float | None = None
+    ttl_remaining: float | None = None
     """Seconds that are left of its time, or its lease's; None: it stays, or a watch has told it."""
     lease: int = 0
 
@@ -175,7 +175,7 @@ class KeyValue(NamedTuple):
         return self.value.decode()
 
     def json(self) -> Any:
-        """What the value says as JSON. Raises `NotJson`."""
+        """What the value says as JSON. Raises `InvalidJson`."""
         return _json(self.key, self.value)
 
 
@@ -242,7 +242,7 @@ class IncrementResult(NamedTuple):
         return not self.out_of_bounds
 
 
-OfTxn = PutResult | DeleteResult | IncrementResult | Value | None | RangePage
+TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangePage
 """The result of one operation of a transaction; None: the key of a get does not exist."""
 
 
@@ -251,7 +251,7 @@ class TxnResult(NamedTuple):
 
     succeeded: bool
     """Whether all comparisons held."""
-    results: tuple[OfTxn, ...]
+    results: tuple[TxnOpResult, ...]
     """Of the branch that was taken, in the order of its operations."""
     transaction_id: str
     """The transaction's name, where it spans shards; else empty."""
@@ -262,10 +262,10 @@ class TxnResult(NamedTuple):
         return self.succeeded
 
 
-class OperationResult(NamedTuple):
+class WriteStatus(NamedTuple):
     """The outcome of an eventual write. It is false if the write was superseded or is unknown; see `state` for the rest."""
 
-    state: OperationState
+    state: WriteState
     revision: int
     """Applied: its log index. Superseded: its place in the log, where it had no effect."""
     reason: SupersededReason
@@ -277,7 +277,7 @@ class OperationResult(NamedTuple):
     served: Served
 
     def __bool__(self) -> bool:
-        return self.state in (OperationState.PENDING, OperationState.APPLIED, OperationState.SETTLED)
+        return self.state in (WriteState.PENDING, WriteState.APPLIED, WriteState.SETTLED)
 
 
 class LeaseStatus(NamedTuple):
@@ -285,7 +285,7 @@ class LeaseStatus(NamedTuple):
 
     id: int
     ttl: float
-    left: float
+    ttl_remaining: float
     keys: tuple[bytes, ...]
     """Its first four."""
 
@@ -341,8 +341,8 @@ class Statistics:
     """One for each operation and level that was used, sorted by name."""
 
 
-_ROLES = {int(role): role for role in Role}
-_STATES = {int(state): state for state in OperationState}
+_ROLES = {int(role): role for role in ReplicaRole}
+_STATES = {int(state): state for state in WriteState}
 _REASONS = {int(reason): reason for reason in SupersededReason}
 _LEVELS: dict[int, Consistency | None] = {0: None} | {int(level): level for level in Consistency}
 
@@ -350,7 +350,7 @@ _LEVELS: dict[int, Consistency | None] = {0: None} | {int(level): level for leve
 def served_from(pb: kv_pb2.Served) -> Served:
     """Decode; a role or level from a newer server than this client becomes UNSPECIFIED or None."""
     staleness = pb.staleness_ms / 1e3 if pb.HasField("staleness_ms") else None
-    role = _ROLES.get(pb.role, Role.UNSPECIFIED)
+    role = _ROLES.get(pb.role, ReplicaRole.UNSPECIFIED)
     return Served(pb.node, role, _LEVELS.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness)
 
 
@@ -426,7 +426,7 @@ def range_page_from(pb: kv_pb2.RangeResponse) -> RangePage:
 
 def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
     """Decode a transaction's answer; `keys` of the operations of the branch that was taken, empty for those that have none."""
-    results: list[OfTxn] = []
+    results: list[TxnOpResult] = []
     for index, result in enumerate(pb.results):
         kind = result.WhichOneof("result")
         if kind == "get":
@@ -440,14 +440,14 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
     )
 
 
-def operation_result_from(pb: kv_pb2.OperationResponse) -> OperationResult:
+def write_status_from(pb: kv_pb2.OperationResponse) -> WriteStatus:
     """Decode what became of a write; a state or reason from a newer server becomes UNSPECIFIED or NONE."""
-    state = _STATES.get(pb.state, OperationState.UNSPECIFIED)
+    state = _STATES.get(pb.state, WriteState.UNSPECIFIED)
     reason = superseded_reason_from(pb.reason)
-    return OperationResult(state, pb.revision, reason, pb.superseded_by, pb.key, served_from(pb.served))
+    return WriteStatus(state, pb.revision, reason, pb.superseded_by, pb.key, served_from(pb.served))
 
 
-_OF_TXN: dict[str, Callable[[Any], OfTxn]] = {
+_OF_TXN: dict[str, Callable[[Any], TxnOpResult]] = {
     "put": put_result_from,
     "delete": delete_result_from,
     "increment": increment_result_from,
@@ -463,4 +463,4 @@ def _json(key: bytes, value: bytes) -> Any:
     try:
         return json.loads(value)
     except ValueError as error:  # Also of bytes that are no text.
-        raise NotJson(f"the value is no JSON: {error}", key=key or None) from None
+        raise InvalidJson(f"the value is no JSON: {error}", key=key or None) from None

@@ -17,7 +17,7 @@ from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
 TIMEOUT_S_DEFAULT = 5.0
-PIPELINE_DEFAULT = 2
+MAX_INFLIGHT_DEFAULT = 2
 
 
 class ClusterUri(NamedTuple):
@@ -27,7 +27,7 @@ class ClusterUri(NamedTuple):
     """ "host:port" of some nodes; the others are learned from them."""
     timeout: float = TIMEOUT_S_DEFAULT
     """Seconds an operation may take where the call says nothing."""
-    pipeline: int = PIPELINE_DEFAULT
+    max_inflight: int = MAX_INFLIGHT_DEFAULT
     """Calls in flight to one node; beyond, operations wait and leave together. More: lower latency for few callers on a fast
     node, more CPU a call."""
     transport: str = TRANSPORT_DEFAULT

@@ -46,9 +46,9 @@ class Credentials:
     """PEM texts, and a token. With `authorities` connections have TLS. Where there are both, the token says who calls, and not
     the certificate. Raises `InvalidArgument` for what does not fit together."""
 
-    authorities: bytes = field(default=b"", repr=False)
-    certificate: bytes = field(default=b"", repr=False)
-    key: bytes = field(default=b"", repr=False)
+    ca_certs: bytes = field(default=b"", repr=False)
+    cert_chain: bytes = field(default=b"", repr=False)
+    private_key: bytes = field(default=b"", repr=False)
     token: str = field(default="", repr=False)
     directory: Path | None = None
     """Where they were read; a client follows what changes there."""
@@ -63,25 +63,25 @@ class Credentials:
             )
         if self.token and not TOKEN_FORM.fullmatch(self.token):
             raise _unusable(self.directory, "the token is not one as `kvctl token new` prints it")
-        texts = _normalize(self.directory, self.authorities, self.certificate, self.key)
+        texts = _normalize(self.directory, self.ca_certs, self.cert_chain, self.private_key)
         for name, text in zip(("authorities", "certificate", "key"), texts, strict=True):
             object.__setattr__(self, name, text)
         if (
-            self.certificate
-            and (key_type := describe_certificates(self.certificate)[0].key_type) not in KEY_TYPES
+            self.cert_chain
+            and (key_type := describe_certificates(self.cert_chain)[0].key_type) not in KEY_TYPES
         ):
             supported = f"{', '.join(KEY_TYPES)}; RSA with at least {RSA_BITS_MIN} bits"
             raise _unusable(
                 self.directory,
                 f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}",
             )
-        if self.authorities:
+        if self.ca_certs:
             self._check_loadable()
 
     @property
     def required_trust_domain(self) -> str:
         """The trust domain that nodes must prove to the holder of these credentials, or "" if there is none."""
-        uris = describe_certificates(self.certificate)[0].uris if self.certificate else ()
+        uris = describe_certificates(self.cert_chain)[0].uris if self.cert_chain else ()
         # Nodes get their new certificates one at a time, so they require a domain of their peers only by their settings.
         is_user = any(uri.startswith("kvnode:user:") for uri in uris)
         return self.trust_domain or (next(iter(trust_domains(uris)), "") if is_user else "")
@@ -90,7 +90,7 @@ class Credentials:
         import kvwire
 
         try:
-            kvwire.ssl_channel_credentials(self.authorities, self.key or None, self.certificate or None)
+            kvwire.ssl_channel_credentials(self.ca_certs, self.private_key or None, self.cert_chain or None)
         except ssl.SSLError as error:
             why = f"OpenSSL cannot use {AUTHORITIES}, {CERTIFICATE} or {KEY}: {error}"
             if "MISMATCH" in str(error) or "NO_CERTIFICATE_ASSIGNED" in str(error):
@@ -101,8 +101,8 @@ class Credentials:
 
     def check_transport(self, transport: str) -> None:
         """Raise `InvalidArgument` if the transport, "kvwire" or "grpcio", does not support the type of the key."""
-        if transport == "grpcio" and self.certificate:
-            key_type = describe_certificates(self.certificate)[0].key_type
+        if transport == "grpcio" and self.cert_chain:
+            key_type = describe_certificates(self.cert_chain)[0].key_type
             if key_type not in GRPCIO_KEY_TYPES:
                 raise _unusable(
                     self.directory,
@@ -128,7 +128,7 @@ class Credentials:
         if self.directory is None:
             return self
         authorities, certificate, key, token = (_content(self.directory, name) for name in FILES)
-        if not authorities or (self.certificate and not certificate):
+        if not authorities or (self.cert_chain and not certificate):
             raise _unusable(
                 self.directory,
                 f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it",
@@ -139,9 +139,9 @@ class Credentials:
             _content(self.directory, TRUST_DOMAIN).decode("utf-8-sig", "replace").strip() or self.trust_domain
         )
         is_same = (*found, trust_domain) == (
-            self.authorities,
-            self.certificate,
-            self.key,
+            self.ca_certs,
+            self.cert_chain,
+            self.private_key,
             self.token,
             self.trust_domain,
         )

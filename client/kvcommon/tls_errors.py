@@ -83,7 +83,7 @@ def explain_tls_failure(message: str, credentials: Credentials) -> TlsProblem | 
     Returns:
         The problem, or None if nothing indicates that TLS is the cause.
     """
-    if not credentials.authorities:
+    if not credentials.ca_certs:
         return None
     for pattern, problem in _BY_MESSAGE.items():
         if re.search(pattern, message):
@@ -102,23 +102,23 @@ def _refine(problem: TlsProblem, credentials: Credentials) -> TlsProblem:
             "check that the address belongs to this cluster, and that its nodes have certificates with this trust domain",
         )
         return wrong_domain if problem is _WRONG_NAME else problem
-    anchors = describe_certificates(credentials.authorities)
+    anchors = describe_certificates(credentials.ca_certs)
     is_narrowed = not set(anchors) <= set(
-        cluster_authorities(describe_certificates(credentials.certificate), anchors)
+        cluster_authorities(describe_certificates(credentials.cert_chain), anchors)
     )
     return _OTHER_CLUSTER if problem is _UNTRUSTED and is_narrowed else problem
 
 
 def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool) -> TlsProblem:
     """Explain why a node ended the connection. `is_rejected` is True if it sent an alert, and False if it only closed it."""
-    chain = describe_certificates(credentials.certificate)
+    chain = describe_certificates(credentials.cert_chain)
     if not chain:
         return TlsProblem(
             "the node closed the TLS connection, probably because it requires a client certificate",
             f"a node with node.transport=grpcio requires {CERTIFICATE} even from a client that has a token",
         )
     own = f"the client's certificate {(credentials.directory / CERTIFICATE) if credentials.directory else ''}".rstrip()
-    for index, certificate in enumerate(chain_with_root(credentials.certificate, credentials.authorities)):
+    for index, certificate in enumerate(chain_with_root(credentials.cert_chain, credentials.ca_certs)):
         if problem := certificate.validity_problem():
             whose = f"an authority of {own}" if index else own
             return TlsProblem(
@@ -134,7 +134,7 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
         return TlsProblem(
             f"the node rejected the key usage of {own}", "issue it with the extended key usage clientAuth"
         )
-    trusted = {authority.subject for authority in describe_certificates(credentials.authorities)}
+    trusted = {authority.subject for authority in describe_certificates(credentials.ca_certs)}
     is_foreign = not any(certificate.issuer in trusted for certificate in chain)
     if "ALERT_UNKNOWN_CA" in message or is_foreign:
         return TlsProblem(

@@ -92,7 +92,7 @@ def _open(
 ) -> Any:
     target = as_target(target)
     options = (*STRAIGHT, *options)
-    if not credentials.authorities:
+    if not credentials.ca_certs:
         return channels.insecure_channel(target, options=options)
     name = ("grpc.ssl_target_name_override", node_dns_name(node, credentials.required_trust_domain))
     return channels.secure_channel(target, channel_credentials(tls, credentials), options=(*options, name))
@@ -105,11 +105,11 @@ def channel_credentials(tls: Any, credentials: Credentials) -> Any:
     The result is cached: loading takes a file descriptor, and a node must be able to reconnect without a spare one.
     """
     credentials.check_transport("grpcio" if tls is grpc else "kvwire")
-    own = credentials.key or None, credentials.certificate or None
+    own = credentials.private_key or None, credentials.cert_chain or None
     if credentials.required_trust_domain:  # The server name identifies the cluster.
-        return tls.ssl_channel_credentials(credentials.authorities, *own)
-    chain = describe_certificates(credentials.certificate)
-    anchors = describe_certificates(credentials.authorities)
+        return tls.ssl_channel_credentials(credentials.ca_certs, *own)
+    chain = describe_certificates(credentials.cert_chain)
+    anchors = describe_certificates(credentials.ca_certs)
     # grpcio has no callback for the server's certificate, but it obeys a shorter list of trust anchors.
     trusted = "".join(ssl.DER_cert_to_PEM_cert(one.der) for one in cluster_authorities(chain, anchors))
     loaded = tls.ssl_channel_credentials(trusted.encode(), *own)

@@ -30,7 +30,7 @@ STEP_S = 0.1
 PAUSE_S_MAX = 1.0
 SPREAD_S = 0.2
 """Feeds go elsewhere at random within this: all clients of a node that has died do so."""
-FINAL = (errors.InvalidArgument, errors.SessionLost)
+FINAL = (errors.InvalidArgument, errors.SessionInvalid)
 """No other node would say anything else."""
 
 OnResponse = Callable[[kv_pb2.WatchResponse], None]

@@ -67,7 +67,7 @@ class Listener:
             else:  # grpcio cannot ask for a certificate without requiring one.
                 own = tls.credentials
                 required = grpc.ssl_server_credentials(
-                    [(own.key, own.certificate)], own.authorities, require_client_auth=True
+                    [(own.private_key, own.cert_chain)], own.ca_certs, require_client_auth=True
                 )
                 number = self.server.add_secure_port(target, required)
         except RuntimeError as error:

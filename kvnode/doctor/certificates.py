@@ -29,7 +29,7 @@ def credentials_of(config: Config) -> Credentials:
         credentials.check_transport(config.node.transport)
     except InvalidArgument:
         return PLAIN
-    return peer_credentials(credentials, security) if credentials.authorities else PLAIN
+    return peer_credentials(credentials, security) if credentials.ca_certs else PLAIN
 
 
 def check_certificates(subject: Target) -> list[Finding]:
@@ -120,10 +120,10 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
 
 
 def _check_key_types(own: Credentials) -> list[Finding]:
-    key_type = describe_certificates(own.certificate)[0].key_type
+    key_type = describe_certificates(own.cert_chain)[0].key_type
     if key_type not in GRPCIO_KEY_TYPES:
         found = f"{CERTIFICATE} has a key of type {key_type}"
-    elif unsupported := set(issuer_key_types(own.certificate, own.authorities)) - set(
+    elif unsupported := set(issuer_key_types(own.cert_chain, own.ca_certs)) - set(
         GRPCIO_ISSUER_KEY_TYPES
     ):
         found = f"the authority of {CERTIFICATE} has a key of type {min(unsupported)}"

@@ -87,7 +87,7 @@ async def ask(
             )
             writer.close()
             step = "connected, but nothing of kvnode answers" + " with TLS and the same authority" * bool(
-                credentials.authorities
+                credentials.ca_certs
             )
             return await _ask_node(address, transport, wall, credentials)
     except TimeoutError:

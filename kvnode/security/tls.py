@@ -47,18 +47,18 @@ class Tls:
         }
         try:
             own = self.credentials = Credentials.read(directory)
-            if not own.certificate:
+            if not own.cert_chain:
                 raise ValueError("is missing")
             own.check_transport(config.node.transport)
             _check_issuer_keys(own, config.node.transport)
             self._chain, self.authorities = (
-                read_certificates(own.certificate),
-                read_certificates(own.authorities),
+                read_certificates(own.cert_chain),
+                read_certificates(own.ca_certs),
             )
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
-            context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
+            context = kvwire.ssl_server_credentials([(own.private_key, own.cert_chain)], own.ca_certs).context
             assert context is not None
             # Who has a token needs no certificate. And no session is resumed: that would skip the look at its certificate.
             context.verify_mode = ssl.CERT_OPTIONAL
@@ -134,7 +134,7 @@ class Tls:
         own = self.credentials
         there = ssl.MemoryBIO()
         back = ssl.MemoryBIO()
-        calling = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
+        calling = kvwire.ssl_channel_credentials(own.ca_certs, own.private_key, own.cert_chain).context
         sides = (
             calling.wrap_bio(back, there, server_hostname=asked),
             self.context.wrap_bio(there, back, server_side=True),
@@ -161,7 +161,7 @@ class Tls:
 
 
 def _check_issuer_keys(own: Credentials, transport: str) -> None:
-    for key_type in issuer_key_types(own.certificate, own.authorities):
+    for key_type in issuer_key_types(own.cert_chain, own.ca_certs):
         if re.fullmatch(r"RSA.*-\d+", key_type):
             raise ValueError(
                 f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more"

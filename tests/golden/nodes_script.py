@@ -171,7 +171,7 @@ class ScriptNodes(ExitStack):
                 async with (await self._cluster.client(who)).lock(
                     "job", ttl=5, value=who, **_options(words)
                 ) as self._locks[who]:
-                    self._say(f"{who} holds, token {self._locks[who].token}")
+                    self._say(f"{who} holds, token {self._locks[who].fencing_token}")
                     await release.wait()
             except KvError as error:
                 self._say(f"{who}: {error.message}")
@@ -186,7 +186,7 @@ class ScriptNodes(ExitStack):
 
     def do_fenced(self, who: str) -> None:
         """A transaction arrives that this holder has sent, whenever."""
-        result = self._run(self._kv.txn().if_(self._locks[who].held()).then(Put("result", who)).run())
+        result = self._run(self._kv.txn().if_(self._locks[who].is_owner()).then(Put("result", who)).run())
         self._say(f"the write of {who} {'takes effect' if result else 'is refused'}")
 
     def do_line(self) -> None:

@@ -42,7 +42,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
                 async def transfer() -> None:
                     while not saving.done():
                         giver, taker = random.sample(ACCOUNTS, 2)
-                        await kv.txn().then(Increment(giver, -7), Increment(taker, 7)).run()
+                        await kv.txn().then(Increment(giver, -7), Increment(taker, 7)).commit()
 
                 await asyncio.gather(saving, transfer(), transfer(), transfer())
     assert (writers.ledger.errors, file.stat().st_mode & 0o077) == ([], 0)
@@ -65,7 +65,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             harness.await_agreement(new)
             new.kill("n1")
             assert await everything(kv) == saved
-            assert 300 < (await kv.get("expires")).ttl <= 500
+            assert 300 < (await kv.get("expires")).ttl_remaining <= 500
         assert (len(kvctl(new, "user", "list")["users"]), kvctl(new, "token", "list")["tokens"]) == (2, [])
     finally:
         new.down()
@@ -87,16 +87,16 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
             session = kv.session()
             last = [await session.put(key, "lost") for key in ("k/lost", "k/a", "k/a")][-1]
             async with kv.lock("job") as lock:
-                fence = lock.token
+                fence = lock.fencing_token
             await asyncio.to_thread(harness.until, lambda: len(mirror) == 2)
             async with kv.watch(prefix="k/") as changes:
-                token = changes.token
+                token = changes.resume_token
             old.down()
             for name in ("first", "second"):
                 restore(file, new := in_place_of(old, name, shards))
                 with new:
                     assert (await kv.get("k/a")).text == "saved"
-                    with pytest.raises(errors.SessionLost, match="restore"):
+                    with pytest.raises(errors.SessionInvalid, match="restore"):
                         await session.get("k/a")
                     async with harness.connect_node(new.endpoints[0]) as node:
                         with pytest.raises(grpc.RpcError, match="too old"):
@@ -108,14 +108,14 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                         one.revision > last.revision and one.served.hlc > last.served.hlc for one in written
                     )
                     async with kv.lock("job") as lock:
-                        assert lock.token > fence
+                        assert lock.fencing_token > fence
                     last = written[-1]
-                    fence = lock.token
+                    fence = lock.fencing_token
                     missing = set(await everything(kv))
                     with (
                         nullcontext()
                         if shards == 2
-                        else pytest.raises(errors.SessionLost, match="5 shards instead of 2")
+                        else pytest.raises(errors.SessionInvalid, match="5 shards instead of 2")
                     ):
                         await mirror.wait_for(lambda keys=missing: set(mirror) == keys, 30)
                         assert mirror["k/a"].text == "saved"

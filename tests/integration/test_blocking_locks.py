@@ -180,7 +180,7 @@ def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(
         waiting = pool.submit(standby.acquire, timeout=90)
         party = pool.submit(kv.barrier, "standby", 2, ttl=5, timeout=90)
         harness.until(
-            lambda: len(kv.holders("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/")
+            lambda: len(kv.lock_queue("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/")
         )
         node.kill("n1")
         lease.revoke()
@@ -239,10 +239,10 @@ def test_held_and_leaders_follow_the_holder_of_a_lock(kv: kvclient.Client) -> No
     with closing(kv.leaders("fenced")) as leaders, kv.watch(prefix="fenced/") as changes:
         assert next(leaders) is None
         with kv.lock("fenced") as lock:
-            assert next(leaders).revision == lock.token
-            held = lock.held()
-            assert kv.txn().if_(held).then(kvclient.Put("fenced/k", '{"a": 1}')).run().succeeded
-        assert not kv.txn().if_(held).then(kvclient.Put("fenced/k", "late")).run().succeeded
+            assert next(leaders).revision == lock.fencing_token
+            held = lock.is_owner()
+            assert kv.txn().if_(held).then(kvclient.Put("fenced/k", '{"a": 1}')).commit().succeeded
+        assert not kv.txn().if_(held).then(kvclient.Put("fenced/k", "late")).commit().succeeded
         assert next(leaders) is None
         assert changes.next(20).json() == {"a": 1}
 
@@ -251,7 +251,7 @@ def test_transaction_that_only_reads_in_its_turn_succeeds(kv: kvclient.Client) -
     """After a conflict the second attempt takes a turn at the key, and gives it up without a write."""
     seen: list[bytes | None] = []
 
-    def body(transaction: kvclient.Transaction) -> None:
+    def body(transaction: kvclient.OptimisticTransaction) -> None:
         seen.append(transaction.get("turn"))
         if len(seen) == 1:
             kv.put("turn", "changed")

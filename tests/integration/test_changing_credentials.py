@@ -70,7 +70,7 @@ async def test_lease_that_may_not_be_renewed_is_lost_and_spoils_no_other(
         await done(kv.put("shop/{a}new", "", lease=new))
         for lease in (shared, alone):
             assert await done(lease.lost.wait(40))
-            with pytest.raises(errors.LeaseEnded, match="may not be renewed"):
+            with pytest.raises(errors.LeaseExpired, match="may not be renewed"):
                 lease.check()
         new.check()
         (renewals,) = (one for one in kv.statistics().operations if one.operation == "renew")

@@ -14,7 +14,7 @@ import pytest
 
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvclient import OperationState, SupersededReason
+from kvclient import WriteState, SupersededReason
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 
@@ -58,9 +58,9 @@ async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(clu
         # A replica that is behind reports a write as pending if its leader does not answer at once.
         await asyncio.to_thread(harness.await_agreement, cluster)
         fates = await asyncio.gather(
-            *(client.operation(one) for _, one in list(ledger.eventual.values())[-50:])
+            *(client.write_status(one) for _, one in list(ledger.eventual.values())[-50:])
         )
-        allowed = (OperationState.APPLIED, OperationState.SUPERSEDED, OperationState.SETTLED)
+        allowed = (WriteState.APPLIED, WriteState.SUPERSEDED, WriteState.SETTLED)
         assert {fate.state for fate in fates} <= set(allowed)
 
 
@@ -221,10 +221,10 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
             await asyncio.to_thread(cluster.resume, island)
         # Any node may answer the next calls, so it is not enough that one node knows the outcomes.
         await asyncio.to_thread(harness.await_agreement, cluster)
-        fate = await client.operation(ids[free])
-        assert fate.state is OperationState.APPLIED
-        fate = await client.operation(ids[contested])
-        assert fate.state is OperationState.SUPERSEDED
+        fate = await client.write_status(ids[free])
+        assert fate.state is WriteState.APPLIED
+        fate = await client.write_status(ids[contested])
+        assert fate.state is WriteState.SUPERSEDED
         assert fate.reason is SupersededReason.STRONG_WRITE
         assert fate.superseded_by == strong.revision
         for address in cluster.endpoints:

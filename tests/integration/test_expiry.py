@@ -41,7 +41,7 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
             kv.barrier("threads", 4, timeout=30)
             for _ in range(10):
                 with kv.lock("threads", timeout=30) as lock:
-                    assert kv.holders("threads")[0].revision == lock.token
+                    assert kv.lock_queue("threads")[0].revision == lock.fencing_token
                     kv.put("under-lock", str(int(kv.get("under-lock").value) + 1))
 
         list(pool.map(count, range(4)))
@@ -129,7 +129,7 @@ def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: 
     until(lambda: kv.exists("kept/e"))
     session.put("kept/e", "3", keep_ttl=True, consistency="eventual")
     until(lambda: kv.get("kept/e").text == "3")
-    assert [item.ttl is not None for item in kv.range(prefix="kept/")] == [True, True]
+    assert [item.ttl_remaining is not None for item in kv.range(prefix="kept/")] == [True, True]
     assert [bool(kv.delete("kept/k")) for _ in range(2)] == [True, False]
     kv.delete("kept/e")
 
@@ -160,7 +160,7 @@ def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: 
         text="then put keep/txn 2 keep-ttl\nthen increment keep/txn-not no-keep-ttl",
     )
     found = {
-        item.key.decode(): (item.text, item.ttl is not None) for item in sync_client.range(prefix="keep/")
+        item.key.decode(): (item.text, item.ttl_remaining is not None) for item in sync_client.range(prefix="keep/")
     }
     assert found == dict.fromkeys(kept, ("2", True)) | dict.fromkeys(removed, ("2", False))
     sync_client.delete(prefix="keep/")
@@ -183,7 +183,7 @@ def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(
     """Also those that do not want to. The lease is found, and revoked, with kvctl."""
     with running(*kvctl(cluster, "lock", "lost", "--ttl", 5, *STUBBORN)) as process:
         token = int(process.stdout.readline())
-        (holder,) = sync_client.holders("lost")
+        (holder,) = sync_client.lock_queue("lost")
         (row,) = (
             line for line in run(cluster, "lease", "list").stdout.splitlines() if "lock/{lost}/" in line
         )
@@ -204,8 +204,8 @@ def test_kvctl_lock_that_is_ended_takes_its_command_along(
         process.stdout.readline()
         process.send_signal(number)
         process.communicate(timeout=20)
-        left = sync_client.holders(f"ended{number}")
-        assert (process.returncode, [sync_client.revoke(one.lease) for one in left]) == (
+        left = sync_client.lock_queue(f"ended{number}")
+        assert (process.returncode, [sync_client.revoke_lease(one.lease) for one in left]) == (
             code,
             [True] * (code < 0),
         )

@@ -119,7 +119,7 @@ def test_daemon_of_the_command_is_gone_before_the_next_holder_begins(
     if event == "exit":
         process.stdin.close()
     elif event == "revoke":
-        sync_client.revoke(sync_client.holders(lock.name)[0].lease)
+        sync_client.revoke_lease(sync_client.lock_queue(lock.name)[0].lease)
         process.wait(TIMEOUT_S)  # A revocation frees the lock before the holder can know of it.
     elif event == "kill_supervisor":
         psutil.Process(process.pid).children()[0].kill()

@@ -127,7 +127,7 @@ def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Pat
                 replace(block, commands=f"{find} KVCTL_ENDPOINTS={cluster.endpoints[0]}\n{block.commands}"),
                 tmp_path,
             )
-        found = [(one.key, one.value, one.ttl is not None) for one in kv.range(prefix="")]
+        found = [(one.key, one.value, one.ttl_remaining is not None) for one in kv.range(prefix="")]
     assert found == [(b"a", b"1", store == "redis"), (b"b", b"", False)]
 
 

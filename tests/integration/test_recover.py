@@ -59,7 +59,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
             for key, value in KEYS.items():
                 kv.put(key, value)
             with kv.watch(key) as watch:
-                token = watch.token
+                token = watch.resume_token
         harness.await_agreement(cluster)
         cluster.kill_all(cluster.names)
         for name in ("n2", "n3"):

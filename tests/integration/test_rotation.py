@@ -79,7 +79,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                     await after.progress(delay_s=LOOK_INTERVAL_S)
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await health.read()
-                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.key)
+                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.private_key)
                 await await_line(cluster, ["n1"], "tls.key is not the key", wrong_key)
             await kv.put("last", "1")
             assert (await changes.next(20)).key == b"last"

@@ -103,14 +103,14 @@ class House:
         self.addresses = {node.name: node.address for node in cluster.nodes}
         self.channels: dict[tuple[str, str], grpc.Channel] = {}
         self.who = {name: Credentials.read(authority.directory / name) for name in ("admin", "n2")}
-        trusted = self.who["admin"].authorities
+        trusted = self.who["admin"].ca_certs
         foreign = Credentials.read(
             CertificateAuthority.create(authority.directory.with_name("foreign")).directory / "admin"
         )
         self.who |= {
             "plain": PLAIN,
             "anonymous": Credentials(trusted),
-            "foreign": replace(foreign, authorities=trusted),
+            "foreign": replace(foreign, ca_certs=trusted),
         }
         self.who["expired"] = Credentials.read(authority.issue("user", "auditor", days=-0.01))
         self.who |= {name: Credentials.read(authority.issue("user", name)) for name in (*ROLES, "unknown")}
@@ -545,7 +545,7 @@ def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> No
         secret,
         "sha256",
         "a planted value",
-        house.who["n2"].key.split()[3].decode(),
+        house.who["n2"].private_key.split()[3].decode(),
         "Traceback",
     ):
         assert planted not in everything, everything[max(0, everything.find(planted) - 300) :][:3000]

@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvclient import Consistency, OperationState
+from kvclient import Consistency, WriteState
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -124,10 +124,10 @@ async def test_eventual_operations_converge_into_the_one_history(client: kvclien
     assert written.operation_id
 
     async def applied() -> bool:
-        return (await client.operation(written.operation_id)).state is OperationState.APPLIED
+        return (await client.write_status(written.operation_id)).state is WriteState.APPLIED
 
     await harness.until_async(applied)
-    fate = await client.operation(written.operation_id)
+    fate = await client.write_status(written.operation_id)
     found = await client.get("eventual/a")
     assert found is not None
     assert (found.value, found.revision, fate.key) == (b"1", fate.revision, b"eventual/a")
@@ -225,7 +225,7 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
                         lost.put("again", "x", consistency="eventual"),
                     ):
                         with pytest.raises(
-                            kvclient.errors.SessionLost, match="begin a new session"
+                            kvclient.errors.SessionInvalid, match="begin a new session"
                         ) as refused:
                             await operation
                         assert refused.value.definite

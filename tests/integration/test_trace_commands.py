@@ -108,7 +108,7 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(
                 client.txn()
                 .if_(Key(f"traces/{number}").value != "1")
                 .then(Put("traces/t", "0"), Put("traces/u", "1"))
-                .run()
+                .commit()
             )
         await asyncio.gather(*(client.put(f"traces/b{number}", "x") for number in range(ROUNDS)))
         batch = client.batch()

@@ -59,7 +59,7 @@ async def load(cluster: Playground, path: Path) -> None:
         for number in range(5):
             await kv.put(f"eventual{number}", "x", consistency="eventual", acks=2)
 
-        async def transfer(t: kvclient.AsyncTransaction) -> None:
+        async def transfer(t: kvclient.AsyncOptimisticTransaction) -> None:
             for name in ("a", "b", "c"):
                 t.put(f"transfer/{name}", "x")
 

@@ -36,7 +36,7 @@ async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(
     sale.then(Put("t/stock", "2"), Put("t/order", "paid"), Get("t/stock"), Range(prefix="t/")).else_(
         Get("t/stock")
     )
-    sold = await sale.run()
+    sold = await sale.commit()
     assert sold.succeeded
     assert sold.results[2].text == "3"
     assert [item.key for item in sold.results[3].items] == [b"t/stock"]
@@ -46,13 +46,13 @@ async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(
         .then(Put("t/stock", "1"))
         .else_(Get("t/stock"), Get("t/order"))
     )
-    refused = await again.run()
+    refused = await again.commit()
     assert not refused.succeeded
     assert [value.text for value in refused.results] == ["2", "paid"]
     revision = sold.results[0].revision
     assert (await client.get("t/stock")).revision == revision
     await client.compare_and_set("t/stock", "1", revision)
-    deleted = await client.txn().then(Delete("t/stock"), Delete("t/order"), Delete("t/none")).run()
+    deleted = await client.txn().then(Delete("t/stock"), Delete("t/order"), Delete("t/none")).commit()
     assert [result.found for result in deleted.results] == [True, True, False]
     assert await client.count(prefix="t/") == 0
 
@@ -64,7 +64,7 @@ async def test_session_read_after_a_transaction_sees_it_on_every_node(
     keys = [f"mine/{number}" for number in range(8)]
     for turn in range(20):
         session = client.session()
-        await session.txn().then(*(Put(key, str(turn)) for key in keys)).run()
+        await session.txn().then(*(Put(key, str(turn)) for key in keys)).commit()
         for node in cluster.nodes:
             async with harness.connect_node(node.address) as stubs:
                 key = random.choice(keys).encode()
@@ -129,7 +129,7 @@ async def _transfer(client: kvclient.AsyncClient, bank: Bank, name: str, rng: ra
     source, target = rng.sample(_accounts(), 2)
     amount = rng.randint(1, 9)
 
-    async def move(t: kvclient.AsyncTransaction) -> None:
+    async def move(t: kvclient.AsyncOptimisticTransaction) -> None:
         have = await t.get(source)
         there = await t.get(target)
         assert have is not None
@@ -148,7 +148,7 @@ async def _transfer(client: kvclient.AsyncClient, bank: Bank, name: str, rng: ra
 
 
 async def _audit(client: kvclient.AsyncClient, bank: Bank) -> None:
-    found = await client.txn().then(*(Get(account) for account in _accounts())).run(timeout=15)
+    found = await client.txn().then(*(Get(account) for account in _accounts())).commit(timeout=15)
     total = sum(int(value.value) for value in found.results)
     bank.audits += 1
     if total != ACCOUNTS * INITIAL:
@@ -195,7 +195,7 @@ async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground
     sum, every acknowledged transfer is there once, no lock is left, and all replicas agree."""
     rng = random.Random(7)
     async with harness.connect(cluster) as client:
-        await client.txn().then(*(Put(account, str(INITIAL)) for account in _accounts())).run()
+        await client.txn().then(*(Put(account, str(INITIAL)) for account in _accounts())).commit()
         bank = Bank()
         async with _banking(client, bank):
             for _ in range(5):

@@ -84,7 +84,7 @@ class Bank(Workload):
                 more = {"writes": {}, "refused": writes, "reads": _reads(keys, result)}
             return {"found": result.succeeded, "more": more}
 
-        if await self.settle(op, txn.run(timeout=timeout), took) is not None:
+        if await self.settle(op, txn.commit(timeout=timeout), took) is not None:
             self._open.add(bank)
 
     async def _transfer(self, client: Client, bank: int, timeout: float) -> None:
@@ -118,7 +118,7 @@ class Bank(Workload):
                 facts = {"writes": {}, "refused": writes, "reads": _reads((source, target), result)}
             return {"found": result.succeeded, "more": facts}
 
-        await self.settle(op, txn.run(timeout=timeout), took)
+        await self.settle(op, txn.commit(timeout=timeout), took)
 
     async def _transfer_in_body(self, client: Client, bank: int, timeout: float) -> None:
         """`run_in_transaction`: all of its attempts but the last have definitely failed."""
@@ -155,7 +155,7 @@ class Bank(Workload):
         keys = accounts(bank)
         txn = client.kv.txn().then(*(Get(key) for key in keys))
         took = lambda result: {"more": {"writes": {}, "reads": _reads(keys, result)}}  # noqa: E731
-        await self.settle(op, txn.run(timeout=timeout), took, reads=True)
+        await self.settle(op, txn.commit(timeout=timeout), took, reads=True)
         return op
 
     async def finish(self, client: Client) -> None:

@@ -13,7 +13,7 @@ import grpc
 
 import kvclient
 from kvapi.v1 import kv_pb2
-from kvclient import OperationState
+from kvclient import WriteState
 from kvcommon.hashing import shard_of
 from tests.sim.history import Kind, Operation, Outcome, check_revision_order
 
@@ -23,8 +23,8 @@ from .workload import FINAL_TIMEOUT_S, Client, Failure, Pinned, Workload
 KEYS = 3
 SETTLED_S_MAX = 30.0
 """After all is healed, until the last acknowledged write has its place."""
-_ENDED = (OperationState.APPLIED, OperationState.SUPERSEDED, OperationState.SETTLED)
-_KNOWN = (str(OperationState.APPLIED), str(OperationState.SUPERSEDED))
+_ENDED = (WriteState.APPLIED, WriteState.SUPERSEDED, WriteState.SETTLED)
+_KNOWN = (str(WriteState.APPLIED), str(WriteState.SUPERSEDED))
 
 
 async def ask_fates(workload: Workload, client: Client) -> None:
@@ -37,10 +37,10 @@ async def ask_fates(workload: Workload, client: Client) -> None:
     slots = asyncio.Semaphore(16)
     loop = asyncio.get_running_loop()
 
-    async def ask(operation_id: str, deadline: float) -> kvclient.OperationResult:
+    async def ask(operation_id: str, deadline: float) -> kvclient.WriteStatus:
         while True:
             try:
-                fate = await client.kv.operation(operation_id, timeout=5)
+                fate = await client.kv.write_status(operation_id, timeout=5)
             except kvclient.KvError:
                 if loop.time() > deadline:
                     raise
@@ -66,11 +66,11 @@ async def ask_fate(workload: Workload, client: Client, write: Op) -> None:
     timeout = client.timeout()
     op = workload.invoke(client.name, "fate", write.key, write.value, timeout=timeout)
     await workload.settle(
-        op, client.kv.operation(write.more["operation_id"], timeout=timeout), _told, reads=True
+        op, client.kv.write_status(write.more["operation_id"], timeout=timeout), _told, reads=True
     )
 
 
-def _told(fate: kvclient.OperationResult) -> dict[str, Any]:
+def _told(fate: kvclient.WriteStatus) -> dict[str, Any]:
     more = {"state": str(fate.state), "reason": str(fate.reason), "superseded_by": fate.superseded_by}
     return {"revision": fate.revision or None, "node": fate.served.node, "more": more}
 
@@ -234,7 +234,7 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
         state = "not told" if fate is None else fate.more["state"]
         if state not in [str(ended) for ended in _ENDED]:
             fail("an acknowledged eventual write is applied or superseded", put, f"its state is {state}")
-        elif fate is not None and state == str(OperationState.APPLIED) and fate.revision:
+        elif fate is not None and state == str(WriteState.APPLIED) and fate.revision:
             other = placed.setdefault(fate.revision, value)
             if other != value:
                 fail(
@@ -255,11 +255,11 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
             fail("what is read was written by somebody", read)
         elif write.outcome is Outcome.FAILED:
             fail("what was definitely refused did happen", write, read)
-        elif fate is not None and fate.more["state"] == str(OperationState.SUPERSEDED):
+        elif fate is not None and fate.more["state"] == str(WriteState.SUPERSEDED):
             fail("a superseded write has no effect", fate, read)
         elif (
             fate is not None
-            and fate.more["state"] == str(OperationState.APPLIED)
+            and fate.more["state"] == str(WriteState.APPLIED)
             and fate.revision != read.revision
         ):
             fail("applied once, where it was said", fate, read)

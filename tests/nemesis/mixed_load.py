@@ -67,7 +67,7 @@ class MixedLoad:
 
     async def prepare(self) -> None:
         """Create the accounts between which the transactions transfer."""
-        await self._kv.txn().then(*(Put(key, str(BALANCE)) for key in ACCOUNT_KEYS)).run(timeout=30)
+        await self._kv.txn().then(*(Put(key, str(BALANCE)) for key in ACCOUNT_KEYS)).commit(timeout=30)
 
     async def run(self, over: asyncio.Event) -> None:
         """Run all steps, one long watch and one mirror until `over` is set."""
@@ -155,10 +155,10 @@ class MixedLoad:
 
     async def _transfer(self, number: int) -> None:
         source, target = random.sample(ACCOUNT_KEYS, 2)
-        await self._kv.txn().then(Increment(source, -1), Increment(target, 1)).run()
+        await self._kv.txn().then(Increment(source, -1), Increment(target, 1)).commit()
 
     async def _interactive_transaction(self, number: int) -> None:
-        async def body(transaction: kvclient.AsyncTransaction) -> None:
+        async def body(transaction: kvclient.AsyncOptimisticTransaction) -> None:
             await transaction.get(random.choice(ACCOUNT_KEYS))
             await transaction.get(f"absent/{number}")
             transaction.put(f"expiring/transaction/{number}", "", ttl=TTL_S)

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import kvclient
 from kvapi.v1 import kv_pb2
-from kvclient import OperationState
+from kvclient import WriteState
 from tests.sim.history import Outcome
 
 from .eventual import ask_fate, ask_fates, fates_of
@@ -171,7 +171,7 @@ def _may_be_missed(read: Op, write: Op, fate: Op | None, *, is_clock_wrong: bool
         return (
             write.outcome is not Outcome.OK
         )  # seen, but never acknowledged: nobody can be asked for its fate
-    if fate.more["state"] in (str(OperationState.SUPERSEDED), str(OperationState.SETTLED)):
+    if fate.more["state"] in (str(WriteState.SUPERSEDED), str(WriteState.SETTLED)):
         return True
     if not read.found:
         return False  # it took effect, and nobody deletes

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient import OperationState, errors
+from kvclient import WriteState, errors
 from tests.sim.history import Outcome
 
 from . import check, single_keys
@@ -259,7 +259,7 @@ def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
 
 
 def eventual_script(
-    state: OperationState = OperationState.APPLIED, shown: str = "b", elsewhere: str = "b"
+    state: WriteState = WriteState.APPLIED, shown: str = "b", elsewhere: str = "b"
 ) -> Script:
     """Two acknowledged writes, the second with this fate, and what two nodes show at the end."""
     script = Script()
@@ -292,14 +292,14 @@ def test_eventual_honest_history_passes() -> None:
     ("script", "rule"),
     [
         (
-            lambda: eventual_script(OperationState.PENDING),
+            lambda: eventual_script(WriteState.PENDING),
             "an acknowledged eventual write is applied or superseded",
         ),
         (
-            lambda: eventual_script(OperationState.UNKNOWN),
+            lambda: eventual_script(WriteState.UNKNOWN),
             "an acknowledged eventual write is applied or superseded",
         ),
-        (lambda: eventual_script(OperationState.SUPERSEDED), "a superseded write has no effect"),
+        (lambda: eventual_script(WriteState.SUPERSEDED), "a superseded write has no effect"),
         (lambda: eventual_script(elsewhere="a"), "replicas converge"),
         (lambda: eventual_script(shown="a", elsewhere="a"), "the last state has every applied write"),
         (lambda: eventual_script(shown="c", elsewhere="c"), "what was definitely refused did happen"),
@@ -339,7 +339,7 @@ def test_eventual_fate_that_was_known_earlier_counts_at_the_end() -> None:
 
 def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
     """A strong read shows only what took effect."""
-    script = eventual_script(OperationState.SUPERSEDED, shown="a", elsewhere="a")
+    script = eventual_script(WriteState.SUPERSEDED, shown="a", elsewhere="a")
     script.op("eventual", "get", "k", "b", found=True, revision=2)
     assert "a superseded write has no effect" in script.rules()
 
@@ -348,7 +348,7 @@ def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
 
 
 def session_script(
-    read: str | None, state: OperationState = OperationState.APPLIED, *, tentative: bool = False
+    read: str | None, state: WriteState = WriteState.APPLIED, *, tentative: bool = False
 ) -> Script:
     """A session writes twice (revisions 1 and 2), reads the second, and then `read`."""
     script = Script()
@@ -367,8 +367,8 @@ def session_script(
 def test_session_honest_history_passes() -> None:
     """It reads its last write; or an earlier one or none, where the last is reported superseded."""
     assert session_script("b").rules() == []
-    assert session_script(None, OperationState.SUPERSEDED).rules() == []
-    assert session_script("a", OperationState.SUPERSEDED).rules() == []
+    assert session_script(None, WriteState.SUPERSEDED).rules() == []
+    assert session_script("a", WriteState.SUPERSEDED).rules() == []
 
 
 @pytest.mark.parametrize(

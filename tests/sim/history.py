@@ -263,7 +263,7 @@ def _told(operation: Operation) -> str:
 
 
 class EventualState(StrEnum):
-    """Where an eventual write ended, as `OperationState` of kv.proto."""
+    """Where an eventual write ended, as `WriteState` of kv.proto."""
 
     PENDING = "pending"
     APPLIED = "applied"

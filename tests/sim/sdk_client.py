@@ -234,7 +234,7 @@ class SdkClient(Client):
         session = self.session(request.session)
         txn = session.txn().if_(*map(_compare, request.compare))
         txn.then(*map(_operation, request.then)).else_(*map(_operation, request.otherwise))
-        result = await txn.run(timeout=timeout)
+        result = await txn.commit(timeout=timeout)
         response = kv_pb2.TxnResponse(succeeded=result.succeeded, transaction_id=result.transaction_id)
         operations = request.then if result.succeeded else request.otherwise
         for operation, one in zip(operations, result.results, strict=True):
@@ -288,7 +288,7 @@ def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.Dele
 def _result(operation: kv_pb2.BatchOperation, result: Any) -> kv_pb2.BatchResult:
     kind = operation.WhichOneof("operation")
     if kind == "get":
-        nobody = sdk.Served("", sdk.Role.UNSPECIFIED, None, 0, 0, 0, None)
+        nobody = sdk.Served("", sdk.ReplicaRole.UNSPECIFIED, None, 0, 0, 0, None)
         return kv_pb2.BatchResult(get=get_response(result, nobody if result is None else result.served))
     if kind == "put":
         return kv_pb2.BatchResult(put=put_response(result))

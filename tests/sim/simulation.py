@@ -342,7 +342,7 @@ class Simulation:
                             backup=self.rng.choice(self.backups.files[-3:]),
                             access_token=world.sdk_token,
                             session_token=self.backups.session_token,
-                            watch_token=watch.token,
+                            watch_token=watch.resume_token,
                             watched=watched,
                             revisions=world.witness.revisions,
                             fencing_token=self.holders.fencing_token,

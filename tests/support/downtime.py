@@ -142,7 +142,7 @@ class Load:
 
     async def _txn(self, shard: int, name: bytes) -> list[bytes]:
         keys = [self._key(name, shard + offset) for offset in range(3)]
-        await self._client.txn().then(*(kvclient.Put(key, VALUE) for key in keys)).run()
+        await self._client.txn().then(*(kvclient.Put(key, VALUE) for key in keys)).commit()
         return keys
 
     async def _get(self, shard: int, name: bytes) -> list[bytes]:
@@ -150,7 +150,7 @@ class Load:
         return []
 
     async def _increment(self, shard: int, name: bytes) -> list[bytes]:
-        async def add(transaction: kvclient.AsyncTransaction) -> None:
+        async def add(transaction: kvclient.AsyncOptimisticTransaction) -> None:
             for key in (self._key(COUNTER, 0), self._key(COUNTER, 1)):
                 value = await transaction.get(key)
                 transaction.put(key, str(int(value or 0) + 1))

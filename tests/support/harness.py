@@ -371,11 +371,11 @@ async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> Non
 
 
 async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:
-    found = await client.operation(operation_id)
+    found = await client.write_status(operation_id)
     return found.state in (
-        kvclient.OperationState.APPLIED,
-        kvclient.OperationState.SUPERSEDED,
-        kvclient.OperationState.SETTLED,
+        kvclient.WriteState.APPLIED,
+        kvclient.WriteState.SUPERSEDED,
+        kvclient.WriteState.SETTLED,
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvclient._async.lock_key import Ticket, queue_name, this_process, wait_in_queue
+from kvclient._async.lock_key import LockKey, queue_name, this_process, wait_in_queue
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
 from kvclient.expressions import Key, Put
@@ -38,28 +38,28 @@ class Party:
         ticket = await wait_in_queue(partial(self._new_ticket, ttl), self._step, timeout, late)
         await ticket.lease.revoke()
 
-    def _new_ticket(self, ttl: float, until: float) -> Ticket:
-        ticket = Ticket(self._client, self._prefix, ttl, 0.0, until)
-        ticket.state.renewals.bind(ticket.state, self, queue_name(self._prefix))
+    def _new_ticket(self, ttl: float, until: float) -> LockKey:
+        ticket = LockKey(self._client, self._prefix, ttl, 0.0, until)
+        ticket.state.keepalive.bind(ticket.state, self, queue_name(self._prefix))
         return ticket
 
-    async def _step(self, ticket: Ticket) -> bool:
+    async def _step(self, ticket: LockKey) -> bool:
         if not ticket.key:
             # The others may have counted the lost ticket and passed. They would not come again for a new one.
             if self._number and (await self._read_gate(ticket))[0] >= self._number:
                 return True
             await ticket.join(this_process(), RANGE_LIMIT_MAX - 1)
-            self._number = ticket.number
+            self._number = ticket.revision
         elif self._must_wait:
-            ticket.seen = await ticket.wait(self._gate, self._gate + b"\0")
+            ticket.read_token = await ticket.wait(self._gate, self._gate + b"\0")
         self._must_wait = False
         while True:
             passed, gate_revision = await self._read_gate(ticket)
-            if passed >= ticket.number:
+            if passed >= ticket.revision:
                 return True
             waiting = sorted(
                 number
-                for number in (ticket.number, *(one.revision for one in ticket.ahead))
+                for number in (ticket.revision, *(one.revision for one in ticket.predecessors))
                 if number > passed
             )
             if len(waiting) < self._parties:
@@ -67,13 +67,13 @@ class Party:
                 return False
             last = waiting[len(waiting) // self._parties * self._parties - 1]
             opening = self._client.txn().if_(Key(self._gate).revision == gate_revision)
-            if await opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).run(
+            if await opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).commit(
                 timeout=ticket.call_timeout
             ):
-                if last == ticket.number:
+                if last == ticket.revision:
                     return True
 
-    async def _read_gate(self, ticket: Ticket) -> tuple[int, int]:
+    async def _read_gate(self, ticket: LockKey) -> tuple[int, int]:
         """Return the number of the last ticket that has passed, and the gate's revision."""
         found = await self._client.get(self._gate, timeout=ticket.call_timeout)
         return (0, 0) if found is None else (int(found.value), found.revision)

@@ -12,7 +12,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._requests import RANGE_LIMIT_MAX, Call, delete_call, invalid, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Bytes, Consistency, KeyValue, RangePage
+from kvclient.types import StrOrBytes, Consistency, KeyValue, RangePage
 
 if TYPE_CHECKING:
     from kvclient._async.operations import AsyncOperations
@@ -34,7 +34,7 @@ async def put_many(
             sent = list(last.values())
             recent.attach(sent)
             answers = await kv._execute_many(sent, timeout)
-            recent.on_answers(sent, answers)
+            recent.on_results(sent, answers)
             # An item that was replaced shares the outcome of the last item of its key, so `position` never skips it.
             outcomes = dict(zip(last, answers, strict=True))
             for call in calls:
@@ -92,7 +92,7 @@ async def read_range(
             left -= len(page.items)
 
 
-async def delete_prefix(kv: AsyncOperations, prefix: Bytes, level: Consistency, timeout: float | None) -> int:
+async def delete_prefix(kv: AsyncOperations, prefix: StrOrBytes, level: Consistency, timeout: float | None) -> int:
     """Delete all keys with `prefix`, page by page; returns how many. Raises the first error."""
     is_session = kv._default_read is Consistency.SESSION
     read = Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level

@@ -25,7 +25,7 @@ from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import RpcSpans, ServerAttributes
-from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
+from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, QueueTimeout
 from kvclient.uri import ClusterUri
 from kvcommon.lease_ids import boot_time
 
@@ -41,8 +41,8 @@ class Connection:
         self._health = health
         self._background = background
         self._mutex = _backend.Mutex()
-        self._alarm = _backend.Alarm()
-        self._lane = Batcher(settings.pipeline)
+        self._alarm = _backend.TimerWheel()
+        self._batcher = Batcher(settings.max_inflight)
         self._closed = False
         self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
         stubs: dict[str, Any] = {
@@ -60,25 +60,25 @@ class Connection:
         ticket = QueuedCall(call)
         try:
             with self._mutex:
-                batches = self._lane.offer((ticket,))
+                batches = self._batcher.offer((ticket,))
                 is_alone = batches == [[ticket]]
                 if not is_alone:
-                    ticket.offered = time.monotonic()
-                    ticket.outcome = _backend.Outcome(self._alarm)
+                    ticket.queued_at = time.monotonic()
+                    ticket.future = _backend.Future(self._alarm)
             if is_alone:  # A slot was free, and nobody waited: it goes out by itself, at once.
                 return await self._send_alone(call)
             if batches:
                 self._send(batches)
             return await self.wait(ticket)
         finally:
-            if ticket.outcome is None:
+            if ticket.future is None:
                 self._release(ticket)
 
     def start(self, calls: Sequence[Call]) -> list[QueuedCall]:
         """Begin to carry many; `wait` for each ticket, or `abandon` it. When it is closed they fail at once."""
-        tickets = [QueuedCall(call, _backend.Outcome(self._alarm)) for call in calls]
+        tickets = [QueuedCall(call, _backend.Future(self._alarm)) for call in calls]
         with self._mutex:
-            batches = None if self._closed else self._lane.offer(tickets)
+            batches = None if self._closed else self._batcher.offer(tickets)
         if batches is None:
             for ticket in tickets:
                 ticket.error = self._closed_error(ticket.call, False)
@@ -86,7 +86,7 @@ class Connection:
             return tickets
         now = time.monotonic()
         for ticket in tickets:
-            ticket.offered = now
+            ticket.queued_at = now
         for batch in batches:
             self._start(batch)
         return tickets
@@ -94,14 +94,14 @@ class Connection:
     async def wait(self, ticket: QueuedCall) -> Any:
         """The response message of a queued operation, until its deadline. Raises `KvError`."""
         try:
-            await ticket.outcome.wait(ticket.call.attempt_deadline)
+            await ticket.future.wait(ticket.call.attempt_deadline)
         finally:
             withdrawn = self.abandon(ticket)
         if ticket.state != DONE:
             self._reclaim()
             call = ticket.call
             if withdrawn:
-                raise NotSentInTime(
+                raise QueueTimeout(
                     "time ran out before the operation was sent", key=call.key, node=self.address
                 )
             late = DeadlineExceeded("no answer in time", key=call.key, node=self.address)
@@ -113,9 +113,9 @@ class Connection:
     def abandon(self, ticket: QueuedCall) -> bool:
         """Nobody waits for it any more. True: it was not sent and will not be."""
         with self._mutex:
-            is_withdrawn = self._lane.withdraw(ticket)
+            is_withdrawn = self._batcher.withdraw(ticket)
         if is_withdrawn:
-            ticket.call.queued_s += time.monotonic() - ticket.offered
+            ticket.call.queued_s += time.monotonic() - ticket.queued_at
         return is_withdrawn
 
     def ask_topology(self, timeout: float, on_topology: Callable[[Any, KvError | None], None]) -> None:
@@ -131,7 +131,7 @@ class Connection:
         """Fail what waits, cancel what is under way."""
         with self._mutex:
             self._closed = True
-            waiting = self._lane.drain()
+            waiting = self._batcher.drain()
         for ticket in waiting:
             ticket.error = self._closed_error(ticket.call, False)
             self._wake(ticket)
@@ -142,8 +142,8 @@ class Connection:
         started = time.monotonic()
         timeout = call.attempt_deadline - started
         if timeout <= 0:
-            raise NotSentInTime("time ran out before the operation was sent", key=call.key, node=self.address)
-        span = None if call.recording is None else call.recording.leave(started, self._place, {})
+            raise QueueTimeout("time ran out before the operation was sent", key=call.key, node=self.address)
+        span = None if call.span is None else call.span.start_call(started, self._place, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
         try:
             response = await _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
@@ -151,22 +151,22 @@ class Connection:
             raise self._error_of(call, caught) from None
         except ChannelClosed as caught:
             raise self._closed_error(call, caught.sent) from None
-        self._health.on_answer()
+        self._health.on_response()
         if call.method is GET:
-            self._lane.on_value(len(response.value))
+            self._batcher.on_value(len(response.value))
             if not call.strong:
                 self._health.on_latency(time.monotonic() - started)
         return response
 
     def _release(self, first: QueuedCall) -> None:
         with self._mutex:
-            batches = self._lane.release(first)
+            batches = self._batcher.release(first)
         if batches:
             self._send(batches)
 
     def _reclaim(self) -> None:
         with self._mutex:
-            batches = self._lane.reclaim(time.monotonic())
+            batches = self._batcher.reclaim(time.monotonic())
         self._send(batches)
 
     def _send(self, batches: list[list[QueuedCall]]) -> None:
@@ -174,7 +174,7 @@ class Connection:
         now = time.monotonic()
         for batch in batches:
             for ticket in batch:
-                ticket.call.queued_s += now - ticket.offered
+                ticket.call.queued_s += now - ticket.queued_at
             self._start(batch)
 
     def _start(self, batch: list[QueuedCall]) -> None:
@@ -183,9 +183,9 @@ class Connection:
         now = time.monotonic()
         timeout = max(call.attempt_deadline for call in calls) - now
         if timeout <= 0:
-            self._fail(batch, NotSentInTime("time ran out before the operation was sent", node=self.address))
+            self._fail(batch, QueueTimeout("time ran out before the operation was sent", node=self.address))
             return
-        departure = _tracing.leave(calls, now, self._place)
+        departure = _tracing.start_rpc(calls, now, self._place)
         if len(calls) == 1:
             method = getattr(self._stubs[calls[0].method.service], calls[0].method.name)
             request = calls[0].request
@@ -196,7 +196,7 @@ class Connection:
             for call in calls:
                 getattr(add(), call.method.batched).CopyFrom(call.request)
             if departure is not None:
-                departure.mark(request)
+                departure.inject(request)
 
         def on_done(response: Any, error: Exception | None) -> None:
             self._on_done(batch, response, error, departure)
@@ -214,7 +214,7 @@ class Connection:
             for ticket in batch:
                 ticket.error = self._error_of_any(ticket.call, error)
         else:
-            self._health.on_answer()
+            self._health.on_response()
             self._read(batch, response)
         if departure is not None:
             departure.end(
@@ -250,13 +250,13 @@ class Connection:
     def _take(self, ticket: QueuedCall, response: Any) -> None:
         ticket.response = response
         if ticket.call.method is GET:
-            self._lane.on_value(len(response.value))
+            self._batcher.on_value(len(response.value))
 
     def _wake(self, ticket: QueuedCall) -> None:
         """Its response or its error is there."""
         ticket.state = DONE
-        if ticket.outcome is not None:  # (Its caller was interrupted before it could wait.)
-            ticket.outcome.set()
+        if ticket.future is not None:  # (Its caller was interrupted before it could wait.)
+            ticket.future.set()
 
     def _fail(self, batch: list[QueuedCall], error: KvError) -> None:
         self._release(batch[0])

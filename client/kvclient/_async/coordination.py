@@ -8,11 +8,11 @@ from typing import Literal
 from kvclient._async.barrier import Party
 from kvclient._async.lease import AsyncLease
 from kvclient._async.lock import AsyncLock, LockOptions
-from kvclient._async.lock_key import line_prefix
+from kvclient._async.lock_key import queue_prefix
 from kvclient._async.watch_api import Watching
 from kvclient._lease_requests import LEASE_TTL_S, Duration, leases_call, revoke_call, seconds
 from kvclient._requests import RANGE_LIMIT_MAX, TIMEOUT_S_MAX, invalid, quoted, value_bytes
-from kvclient.types import Bytes, KeyValue, LeaseStatus
+from kvclient.types import StrOrBytes, KeyValue, LeaseStatus
 
 TTL_S = 15.0
 
@@ -28,7 +28,7 @@ class Coordination(Watching):
         """
         return AsyncLease(self._carrier(), seconds("ttl", ttl, LEASE_TTL_S))
 
-    async def leases(self, *, timeout: float | None = None) -> AsyncIterator[LeaseStatus]:
+    async def list_leases(self, *, timeout: float | None = None) -> AsyncIterator[LeaseStatus]:
         """All that live in the cluster; a lease of the SDK is one for each shard where it has keys."""
         client = self._carrier()
         after = 0
@@ -37,19 +37,19 @@ class Coordination(Watching):
                 yield LeaseStatus(one.lease, one.ttl_ms / 1e3, one.left_ms / 1e3, tuple(one.keys))
             after = page[-1].lease
 
-    async def revoke(self, lease: int, *, timeout: float | None = None) -> bool:
+    async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> bool:
         """End anybody's lease by its id; whether it lived. Its holder hears of that only with its next renewal. After an error
         it may have ended or not: ask again."""
         return bool((await self._carrier()._execute(revoke_call(None, lease), timeout)).found)
 
     def lock(
         self,
-        name: Bytes,
+        name: StrOrBytes,
         *,
         ttl: Duration = TTL_S,
         timeout: Duration | None = None,
         limit: int = 1,
-        value: Bytes | None = None,
+        value: StrOrBytes | None = None,
         delay: Duration = 0.0,
         on_loss: Literal["cancel", "tell"] = "cancel",
     ) -> AsyncLock:
@@ -74,7 +74,7 @@ class Coordination(Watching):
             raise invalid("on_loss", f"{quoted(on_loss)} is neither 'cancel' nor 'tell'")
         ttl = seconds("ttl", ttl, LEASE_TTL_S)
         options = LockOptions(
-            prefix=line_prefix("lock", name),
+            prefix=queue_prefix("lock", name),
             ttl=ttl,
             timeout=_patience(timeout),
             limit=_count("limit", limit),
@@ -84,20 +84,20 @@ class Coordination(Watching):
         )
         return AsyncLock(self._carrier(), options)
 
-    async def holders(self, name: Bytes, *, limit: int = 1, timeout: float | None = None) -> list[KeyValue]:
+    async def lock_queue(self, name: StrOrBytes, *, limit: int = 1, timeout: float | None = None) -> list[KeyValue]:
         """The first `limit` in a lock's line, the oldest first, each with its `value`, and its token as `revision`."""
         line = self._carrier().range(
-            prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout
+            prefix=queue_prefix("lock", name), limit=limit, reverse=True, timeout=timeout
         )
         found = []
         async for ticket in line:
             found.append(ticket)
         return found
 
-    async def leaders(self, name: Bytes) -> AsyncIterator[KeyValue | None]:
+    async def leaders(self, name: StrOrBytes) -> AsyncIterator[KeyValue | None]:
         """An election is a lock with a `value`: who holds it now, as in `holders`, and again whenever that is another one;
         None: nobody. A slow loop skips those that have come and gone."""
-        async with self.mirror(line_prefix("lock", name)) as line:
+        async with self.mirror(queue_prefix("lock", name)) as line:
 
             def first() -> KeyValue | None:
                 return max(line.values(), key=lambda ticket: ticket.key, default=None)
@@ -110,7 +110,7 @@ class Coordination(Watching):
                 await line.wait_for(has_changed)
 
     async def barrier(
-        self, name: Bytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None
+        self, name: StrOrBytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None
     ) -> None:
         """Wait until `parties` callers wait at this barrier. Then all of them continue, and the barrier can be used again.
 
@@ -123,7 +123,7 @@ class Coordination(Watching):
         Raises:
             LockTimeout: Too few callers arrived in time.
         """
-        party = Party(self._carrier(), line_prefix("barrier", name), _count("parties", parties))
+        party = Party(self._carrier(), queue_prefix("barrier", name), _count("parties", parties))
         await party.wait(seconds("ttl", ttl, LEASE_TTL_S), _patience(timeout))
 
 

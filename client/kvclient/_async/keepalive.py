@@ -53,7 +53,7 @@ Execute = Callable[[Call, float | None, ConnectionPool], Awaitable[Any]]
 
 
 @dataclass(slots=True, eq=False)
-class Part:
+class ShardLease:
     """The part of a lease that lives in one shard. Times are in seconds of `boot_time`."""
 
     lease: LeaseState
@@ -70,7 +70,7 @@ class Part:
 
 
 class LeaseState:
-    """The client's record of one lease. The mutex of `Renewals` guards it.
+    """The client's record of one lease. The mutex of `LeaseKeepAlive` guards it.
 
     Args:
         renewals: Renews the lease.
@@ -80,14 +80,14 @@ class LeaseState:
     """
 
     def __init__(
-        self, renewals: Renewals, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
+        self, renewals: LeaseKeepAlive, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
     ) -> None:
-        self.renewals = renewals
+        self.keepalive = renewals
         self.ttl = ttl
         self.delay = delay
         self.is_provisional = is_provisional
         self.changed = _backend.Condition(renewals.mutex)
-        self.parts: dict[int, Part] = {}
+        self.parts: dict[int, ShardLease] = {}
         self.granting: set[int] = set()
         """The shards in which a grant is in flight."""
         self.end_reason = ""
@@ -97,11 +97,11 @@ class LeaseState:
 
     def loss_reason(self) -> str:
         """Return why the holder cannot rely on the lease any more, or "" if it can. Takes the mutex."""
-        if self.renewals.home.is_gone():
+        if self.keepalive.binding.is_gone():
             return (
                 "it belongs to the process that this one was forked from, or to an event loop that has ended"
             )
-        with self.renewals.mutex:
+        with self.keepalive.mutex:
             return self.end_reason or (self.late_reason if self.is_late else "")
 
     @property
@@ -127,35 +127,35 @@ class LeaseState:
         )
 
 
-class Renewals:
+class LeaseKeepAlive:
     """Keeps the leases of one client alive in one process.
 
     `bind` needs no lock, `release` and `close` take `mutex`, and the other methods expect it to be held.
     """
 
     def __init__(
-        self, uri: ClusterUri, home: _backend.Home, new_pool: Callable[[], ConnectionPool], rng: random.Random
+        self, uri: ClusterUri, home: _backend.LoopBinding, new_pool: Callable[[], ConnectionPool], rng: random.Random
     ) -> None:
-        self.home = home
+        self.binding = home
         self.mutex = _backend.Mutex()
         self.pool = new_pool()
         self._uri = uri
         self._new_pool = new_pool
         self._rng = rng
         self._changed = _backend.Condition(self.mutex)
-        self._parts: dict[Part, None] = {}
+        self._parts: dict[ShardLease, None] = {}
         self._next_at = math.inf
-        self._scheduler: _backend.Job | None = None
-        self._jobs = _backend.Jobs("kvclient leases")
-        self._in_flight: dict[tuple[Part, ...], float] = {}
+        self._scheduler: _backend.Task | None = None
+        self._jobs = _backend.TaskGroup("kvclient leases")
+        self._in_flight: dict[tuple[ShardLease, ...], float] = {}
         """The renewals in flight, each with the time at which it counts as hung."""
-        self._revoking: set[Part] = set()
+        self._revoking: set[ShardLease] = set()
         """The parts whose first attempt at revocation is in flight."""
         self._failing_shards: set[int] = set()
         self._orphans: deque[tuple[LeaseState, str]] = deque()
         self._is_closed = False
 
-    def add(self, part: Part, sent: float) -> None:
+    def add(self, part: ShardLease, sent: float) -> None:
         """Start to renew a part whose grant was sent at the `boot_time` `sent`. Raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
@@ -183,7 +183,7 @@ class Renewals:
 
         A shard that is known to be unreachable is not waited for.
         """
-        if self.home.is_gone():
+        if self.binding.is_gone():
             return
         with self.mutex:
             lease.on_lost = None
@@ -223,7 +223,7 @@ class Renewals:
             lease.on_lost()
             lease.on_lost = None
 
-    def _lose(self, part: Part, reason: str) -> None:
+    def _lose(self, part: ShardLease, reason: str) -> None:
         """End a lease because of one part. That part is left to expire, because its holder may not have stopped yet."""
         if not part.lease.end_reason:
             self._end(part.lease, reason)
@@ -240,22 +240,22 @@ class Renewals:
         if now >= lease.lost_at:
             self._lose(min(lease.parts.values(), key=lambda part: part.deadline), lease.late_reason)
 
-    def _is_revoking(self, parts: Iterable[Part]) -> bool:
+    def _is_revoking(self, parts: Iterable[ShardLease]) -> bool:
         return any(
             part in self._revoking and shard_of_lease(part.id) not in self._failing_shards for part in parts
         )
 
-    def _revoke_all(self, parts: Iterable[Part]) -> None:
+    def _revoke_all(self, parts: Iterable[ShardLease]) -> None:
         for part in parts:
             if not self._is_closed and not part.is_revoked:
                 self._jobs.start(partial(self._revoke, part))
                 part.is_revoked = True
                 self._revoking.add(part)
 
-    async def _revoke(self, part: Part) -> None:
+    async def _revoke(self, part: ShardLease) -> None:
         """Revoke a part. Retry for one TTL, after which a cluster that was running has expired it."""
         until = time.monotonic() + part.lease.ttl
-        while not self.home.is_gone():
+        while not self.binding.is_gone():
             error = None
             try:
                 await part.execute(revoke_call(part.anchor, part.id), None, self.pool)
@@ -278,7 +278,7 @@ class Renewals:
             )  # A token or certificate in a directory may be replaced.
         return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
 
-    def _note_outcome(self, part: Part, error: KvError | None) -> None:
+    def _note_outcome(self, part: ShardLease, error: KvError | None) -> None:
         if error is not None and _retry.may_retry(error, is_repeatable=True):
             self._failing_shards.add(shard_of_lease(part.id))
         else:
@@ -286,7 +286,7 @@ class Renewals:
 
     # ---- renewing ---------------------------------------------------------------------------------------------------
 
-    def _on_renewed(self, part: Part, sent: float) -> None:
+    def _on_renewed(self, part: ShardLease, sent: float) -> None:
         self._note_outcome(part, None)
         part.deadline = holds_until(sent, part.lease.ttl, part.drift)
         part.renew_at = sent + part.lease.ttl / 3 * self._rng.uniform(0.9, 1.1)
@@ -301,7 +301,7 @@ class Renewals:
         with self.mutex:
             while self._parts:
                 await self._changed.wait(time.monotonic() + min(POLL_S, self._next_at - boot_time()))
-                if self.home.is_gone():
+                if self.binding.is_gone():
                     break  # Greenlets survive a fork, and the child must not renew its parent's leases.
                 while self._orphans:
                     lease, description = self._orphans.popleft()
@@ -319,7 +319,7 @@ class Renewals:
             self._expire_if_late(part.lease, now)
         if any(now >= hung_at for hung_at in self._in_flight.values()):
             self._replace_connections(now)
-        due: dict[int, list[Part]] = {
+        due: dict[int, list[ShardLease]] = {
             shard_of_lease(part.id): [] for part in self._parts if part.renew_at <= now
         }
         for part in self._parts:
@@ -344,14 +344,14 @@ class Renewals:
                     part.lease.renewal_error = "a renewal did not end by its deadline"
         self._in_flight.clear()
 
-    def _start_renewal(self, parts: tuple[Part, ...], now: float) -> None:
+    def _start_renewal(self, parts: tuple[ShardLease, ...], now: float) -> None:
         timeout = min(
             max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX
         )
         self._in_flight[parts] = now + timeout + HUNG_AFTER_S
         self._jobs.start(partial(self._renew, parts, timeout, self.pool))
 
-    async def _renew(self, parts: tuple[Part, ...], timeout: float, pool: ConnectionPool) -> None:
+    async def _renew(self, parts: tuple[ShardLease, ...], timeout: float, pool: ConnectionPool) -> None:
         call = renew_call(parts[0].anchor, [part.id for part in parts])
         outcome: kv_pb2.RenewResponse | KvError
         try:
@@ -370,7 +370,7 @@ class Renewals:
             else:
                 self._on_response(living, outcome, call.sent)
 
-    def _on_failure(self, parts: list[Part], error: KvError) -> None:
+    def _on_failure(self, parts: list[ShardLease], error: KvError) -> None:
         for part in parts:
             self._note_outcome(part, error)
             if self._is_permanent(error):
@@ -380,7 +380,7 @@ class Renewals:
                 part.renew_at = boot_time() + _pause_after(error)
                 self._wake_at(part.renew_at)
 
-    def _on_response(self, parts: list[Part], response: kv_pb2.RenewResponse, sent: float) -> None:
+    def _on_response(self, parts: list[ShardLease], response: kv_pb2.RenewResponse, sent: float) -> None:
         ended = frozenset(response.ended)
         denied = frozenset(response.denied)
         for part in parts:

@@ -14,12 +14,12 @@ from copy import copy
 from typing import TYPE_CHECKING, Self
 
 from kvapi.v1 import kv_pb2
-from kvclient._async.subscription import Follower
+from kvclient._async.subscription import Subscription
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvclient.types import Bytes, KeyValue, key_value_from
+from kvclient.types import StrOrBytes, KeyValue, key_value_from
 from kvcommon.hashing import shard_of
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ DENIAL_POLL_S = 1.0
 """The interval at which `wait_for` checks whether the nodes refuse the mirror's credentials."""
 
 
-class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
+class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
     """A mapping that follows the keys with a prefix, made by `kv.mirror`. It is complete once it is entered.
 
     Reading it makes no call, and works while the cluster is unreachable; `stale_for` tells for how long that has been so. A
@@ -91,7 +91,7 @@ class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
                 "this mirror was opened before the process forked; call `await mirror.open()` in the child"
             )
             _backend.run_from_accessor(self._resubscribe, ClientClosed(message, definite=True))
-        if self._streams.home.is_stopped():
+        if self._streams.binding.is_stopped():
             raise ClientClosed(
                 "the mirror does not follow the store, because its event loop is not running", definite=True
             )
@@ -101,7 +101,7 @@ class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
         if error is not None:
             raise copy(error)
 
-    def __getitem__(self, key: Bytes) -> KeyValue:
+    def __getitem__(self, key: StrOrBytes) -> KeyValue:
         self._check_opened()
         raw = key.encode() if isinstance(key, str) else key
         with self._mutex:

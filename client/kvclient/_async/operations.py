@@ -16,14 +16,14 @@ from kvclient import _retry, types
 from kvclient._async import bulk
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.lease import AsyncLease
-from kvclient._async.transaction import AsyncTransaction, Line
+from kvclient._async.transaction import AsyncOptimisticTransaction, Reservation
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import Duration, expiring
-from kvclient._requests import Call, invalid, quoted, read_level
+from kvclient._requests import Call, invalid, quoted, read_consistency
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
 from kvclient.types import (
-    Bytes,
+    StrOrBytes,
     Consistency,
     ConsistencyLike,
     KeyValue,
@@ -64,7 +64,7 @@ class AsyncOperations:
     @overload
     async def get(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
         max_staleness: float | None = None,
@@ -74,7 +74,7 @@ class AsyncOperations:
     @overload
     async def get(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         default: T,
         consistency: ConsistencyLike | None = None,
@@ -84,7 +84,7 @@ class AsyncOperations:
 
     async def get(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         default: Any = None,
         consistency: ConsistencyLike | None = None,
@@ -96,14 +96,14 @@ class AsyncOperations:
         `max_staleness`, in seconds, asks for a bounded read. `get_result` also tells what was served where there is no value.
         """
         call = requests.get_call(
-            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+            key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
         )
         value = types.value_from(await self._execute(call, timeout), call.request.key)
         return default if value is None else value
 
     async def get_result(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
         max_staleness: float | None = None,
@@ -111,27 +111,27 @@ class AsyncOperations:
     ) -> types.GetResult:
         """As `get`, with what was served in any case: `result.value`, `result.served`."""
         call = requests.get_call(
-            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+            key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
         )
         return types.get_result_from(await self._execute(call, timeout), call.request.key)
 
     async def get_many(
         self,
-        keys: Iterable[Bytes],
+        keys: Iterable[StrOrBytes],
         *,
         consistency: ConsistencyLike | None = None,
         max_staleness: float | None = None,
         timeout: float | None = None,
-    ) -> dict[Bytes, types.Value | None]:
+    ) -> dict[StrOrBytes, types.Value | None]:
         """What each of `keys` holds, by the key as it was given; None for those that do not exist.
 
         Each is read as `get` does; together they are not one snapshot. Raises the first error.
         """
         if isinstance(keys, (str, bytes)):
             raise invalid("keys", f"is one key, {quoted(keys)}; give several, or use get")
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         calls = {key: requests.get_call(key, level, max_staleness) for key in keys}
-        found: dict[Bytes, types.Value | None] = {}
+        found: dict[StrOrBytes, types.Value | None] = {}
         answers = await self._execute_many(list(calls.values()), timeout)
         for (key, call), answer in zip(calls.items(), answers, strict=True):
             if isinstance(answer, KvError):
@@ -141,7 +141,7 @@ class AsyncOperations:
 
     async def exists(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
         max_staleness: float | None = None,
@@ -155,8 +155,8 @@ class AsyncOperations:
 
     async def put(
         self,
-        key: Bytes,
-        value: Bytes = requests.MISSING,
+        key: StrOrBytes,
+        value: StrOrBytes = requests.MISSING,
         *,
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
@@ -221,7 +221,7 @@ class AsyncOperations:
         """
         level = consistency_of(consistency)
 
-        def encode(key: Bytes, value: Any, ttl: Duration | None = ttl) -> Call:
+        def encode(key: StrOrBytes, value: Any, ttl: Duration | None = ttl) -> Call:
             content = requests.content(requests.MISSING, value) if json else value
             return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
 
@@ -229,8 +229,8 @@ class AsyncOperations:
 
     async def compare_and_set(
         self,
-        key: Bytes,
-        value: Bytes,
+        key: StrOrBytes,
+        value: StrOrBytes,
         revision: int,
         *,
         ttl: Duration | None = None,
@@ -251,7 +251,7 @@ class AsyncOperations:
     @overload
     async def delete(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
@@ -263,7 +263,7 @@ class AsyncOperations:
     async def delete(
         self,
         *,
-        prefix: Bytes,
+        prefix: StrOrBytes,
         all_keys: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: float | None = None,
@@ -271,9 +271,9 @@ class AsyncOperations:
 
     async def delete(
         self,
-        key: Bytes = requests.MISSING,
+        key: StrOrBytes = requests.MISSING,
         *,
-        prefix: Bytes = requests.MISSING,
+        prefix: StrOrBytes = requests.MISSING,
         all_keys: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
@@ -310,7 +310,7 @@ class AsyncOperations:
 
     async def increment(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         by: int = 1,
         *,
         min: int | None = None,
@@ -336,9 +336,9 @@ class AsyncOperations:
     def range(
         self,
         *,
-        prefix: Bytes | None = None,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
@@ -356,7 +356,7 @@ class AsyncOperations:
             raise invalid("limit", f"{quoted(limit)} is not a whole number, 0 or more")
         if timeout is not None:
             requests.timeout_seconds(timeout)
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         requests.range_call(
             prefix, start, end, level, max_staleness, keys_only=keys_only, reverse=reverse
         )  # A wrong argument shows here.
@@ -376,9 +376,9 @@ class AsyncOperations:
     async def range_page(
         self,
         *,
-        prefix: Bytes | None = None,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
         limit: int = PAGE_ITEMS,
         page_token: bytes = b"",
         reverse: bool = False,
@@ -389,7 +389,7 @@ class AsyncOperations:
     ) -> RangePage:
         """One page of `range`: at most `limit` (1 to 1,000) items, fewer where they are large. For the next one give its
         `next_page_token` as `page_token` with the other arguments unchanged."""
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(
             prefix,
             start,
@@ -409,15 +409,15 @@ class AsyncOperations:
     async def count(
         self,
         *,
-        prefix: Bytes | None = None,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
         consistency: ConsistencyLike | None = None,
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """How many keys `range` would iterate over, without fetching them."""
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(prefix, start, end, level, max_staleness, count_only=True)
         response = await self._execute(call, timeout)
         return int(response.count)
@@ -430,7 +430,7 @@ class AsyncOperations:
         """An empty transaction of comparisons and operations: add to it, then `run` it."""
         return AsyncTxn(self._execute)
 
-    def transaction(self) -> AsyncTransaction:
+    def transaction(self) -> AsyncOptimisticTransaction:
         """An optimistic transaction: `async with kv.transaction() as t`, with `await t.get(key)`, `t.put(key, value)`, and
         `t.delete(key)`.
 
@@ -438,10 +438,10 @@ class AsyncOperations:
         raised and nothing is written, as when the body raises. Each read, and the commit, may take the client's time.
         `run_in_transaction` tries again by itself.
         """
-        return AsyncTransaction(self._execute)
+        return AsyncOptimisticTransaction(self._execute)
 
     async def run_in_transaction(
-        self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None
+        self, body: Callable[[AsyncOptimisticTransaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
         """What `await body(t)` returns, run in a transaction that committed.
 
@@ -450,11 +450,11 @@ class AsyncOperations:
         """
         deadline = self.deadline_of(timeout)
         lost: Conflict | None = None
-        line = Line(self._rng.randbytes(16))
+        line = Reservation(self._rng.randbytes(16))
         attempt = 1
         while True:
             try:
-                async with AsyncTransaction(self._execute, deadline, line) as transaction:
+                async with AsyncOptimisticTransaction(self._execute, deadline, line) as transaction:
                     returned: T = await _backend.run_body(body, transaction)
                 return returned
             except Conflict as conflict:
@@ -465,15 +465,15 @@ class AsyncOperations:
                 raise lost from None
             # (The next attempt stands in line, which is pause enough, unless it loses again.)
             stands_in_line = attempt == 1 and line.keys and lost.retry_after is None
-            pause = 0.0 if stands_in_line else _retry.pause_before(lost, attempt, self._rng)
+            pause = 0.0 if stands_in_line else _retry.backoff_after(lost, attempt, self._rng)
             if time.monotonic() + pause >= deadline:
                 raise lost
             if pause:
                 await _backend.sleep(pause)
             attempt += 1
 
-    async def operation(self, operation_id: str, *, timeout: float | None = None) -> types.OperationResult:
+    async def write_status(self, operation_id: str, *, timeout: float | None = None) -> types.WriteStatus:
         """What became of the eventual write whose result had this `operation_id`."""
-        return types.operation_result_from(
-            await self._execute(requests.operation_call(operation_id), timeout)
+        return types.write_status_from(
+            await self._execute(requests.write_status_call(operation_id), timeout)
         )

@@ -28,7 +28,7 @@ OVERLAPPING_MAX = 64
 class _Locks:
     def __init__(self) -> None:
         self.mutex = _backend.Mutex()
-        self.gate = _backend.Gate(OVERLAPPING_MAX)
+        self.gate = _backend.Semaphore(OVERLAPPING_MAX)
 
 
 class AsyncSession(AsyncOperations, Watching):
@@ -74,7 +74,7 @@ class AsyncSession(AsyncOperations, Watching):
     async def _execute(self, call: Call, timeout: float | None) -> Any:
         until = self._client.until(timeout)
         gate = self._process_locks().gate
-        if not await gate.enter(until):
+        if not await gate.acquire(until):
             raise DeadlineExceeded(
                 f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key
             )
@@ -84,7 +84,7 @@ class AsyncSession(AsyncOperations, Watching):
             self._on_answer(call, sent, response)
             return response
         finally:
-            gate.leave()
+            gate.release()
 
     async def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
         until = self._client.until(timeout)
@@ -118,5 +118,5 @@ class AsyncSession(AsyncOperations, Watching):
         else:
             served = (response.served,)
         with self._process_locks().mutex:
-            self._token.on_answer(sent, [one.session for one in served])
+            self._token.on_response(sent, [one.session for one in served])
             self._reads.record(call, response)

@@ -44,7 +44,7 @@ class AsyncTxn:
         self._otherwise += checked_operations("else", operations)
         return self
 
-    async def run(self, *, timeout: float | None = None) -> types.TxnResult:
+    async def commit(self, *, timeout: float | None = None) -> types.TxnResult:
         """Run it, once; a second time raises `InvalidArgument`.
 
         Raises `Conflict` if it lost against another transaction: nothing was changed, and a new one may be tried.

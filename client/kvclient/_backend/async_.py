@@ -23,7 +23,7 @@ from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
-from kvclient.types import Bytes
+from kvclient.types import StrOrBytes
 from kvcommon.credentials import Credentials
 from kvcommon.transport import async_channel
 from kvcommon.watch_stream import AsyncWatchStream
@@ -31,11 +31,11 @@ from kvcommon.watch_stream import AsyncWatchStream
 Channel = grpc.aio.Channel
 WatchStream = AsyncWatchStream
 OnDone = Callable[[Any, Exception | None], None]
-_Item = tuple[Bytes, Any] | tuple[Bytes, Any, Any]
+_Item = tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]
 Pairs = Mapping[Any, Any] | Iterable[_Item] | AsyncIterable[_Item]
 """Keys and values, one after the other."""
 
-PATIENCE_S = math.inf
+WAKEUP_CHECK_S = math.inf
 """How long to wait before looking whether a wake-up was lost; none is."""
 SHORT_S = 0.25
 """A wait shorter than that gets a timer of its own: ten milliseconds would matter to it."""
@@ -60,7 +60,7 @@ class Mutex:
         """And stays so."""
 
 
-class Home:
+class LoopBinding:
     """The process that a client's connections belong to, and the event loop on which the client was first used there."""
 
     __slots__ = ("_loop", "_pid")
@@ -97,7 +97,7 @@ class Home:
                 self._loop.call_soon_threadsafe(run)
 
 
-class Alarm:
+class TimerWheel:
     """Wakes those whose deadline passes, with one timer for all deadlines of the same hundredth of a second.
 
     A timer for each operation would be a fifth of its cost: almost none of them ever fires.
@@ -106,9 +106,9 @@ class Alarm:
     __slots__ = ("_slots",)
 
     def __init__(self) -> None:
-        self._slots: dict[int, dict[Outcome, None]] = {}
+        self._slots: dict[int, dict[Future, None]] = {}
 
-    def slot(self, deadline: float, remaining: float) -> dict[Outcome, None]:
+    def slot(self, deadline: float, remaining: float) -> dict[Future, None]:
         """Who is put in here is woken at `deadline` or up to 10 ms later; take it out when it need not be."""
         number = int(deadline * 100.0) + 1
         slot = self._slots.get(number)
@@ -122,12 +122,12 @@ class Alarm:
             outcome.set()
 
 
-class Outcome:
+class Future:
     """What one caller waits for, once."""
 
     __slots__ = ("_alarm", "_future")
 
-    def __init__(self, alarm: Alarm) -> None:
+    def __init__(self, alarm: TimerWheel) -> None:
         self._alarm = alarm
         self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -193,7 +193,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-class Job:
+class Task:
     """Work that runs in a task of its own and ends by itself. Cancelling the task that started it does not affect it."""
 
     def __init__(self, run: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
@@ -208,16 +208,16 @@ class Job:
         await asyncio.wait((self.task,))
 
 
-class Jobs:
+class TaskGroup:
     """A group of jobs that can be waited for."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> Job:
+    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> Task:
         """Start a job."""
-        job = Job(run, self._name)
+        job = Task(run, self._name)
         self._tasks.add(job.task)
         job.task.add_done_callback(self._tasks.discard)
         return job
@@ -241,7 +241,7 @@ def run_from_accessor(run: Callable[[], Any], error: Exception) -> None:
     raise error
 
 
-class Pace:
+class Deferred:
     """Operations begin in the turn of the event loop behind the one that starts them; `go_on` is called between the two.
 
     Thousands that are started together take seconds of one turn. No answer can be read meanwhile, so no time must run yet.
@@ -253,7 +253,7 @@ class Pace:
         self._go_on = go_on
         self._is_due = False
 
-    async def next_turn(self) -> None:
+    async def run(self) -> None:
         """Wait for it."""
         if not self._is_due:
             self._is_due = True
@@ -265,7 +265,7 @@ class Pace:
         self._go_on()
 
 
-class Gate:
+class Semaphore:
     """At most so many at once."""
 
     __slots__ = ("_semaphore",)
@@ -273,7 +273,7 @@ class Gate:
     def __init__(self, size: int) -> None:
         self._semaphore = asyncio.Semaphore(size)
 
-    async def enter(self, deadline: float) -> bool:
+    async def acquire(self, deadline: float) -> bool:
         """Wait for a place until the monotonic time `deadline`; False: there was none."""
         if not self._semaphore.locked() or deadline == math.inf:
             return await self._semaphore.acquire()
@@ -283,7 +283,7 @@ class Gate:
         except TimeoutError:
             return False
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Give the place back."""
         self._semaphore.release()
 
@@ -392,7 +392,7 @@ async def close_channel(channel: Channel) -> None:
     await channel.close()
 
 
-def abandon(home: Home, channels: Sequence[Channel]) -> None:
+def abandon(home: LoopBinding, channels: Sequence[Channel]) -> None:
     """Close what a client left open that nobody has any more, on its loop."""
 
     def close() -> None:
@@ -413,7 +413,7 @@ def current_caller() -> object:
     return None if task is None else weakref.ref(task)
 
 
-class Body:
+class CancelScope:
     """The `async with` block that the current task has entered. It can be interrupted by cancelling that task.
 
     The task may end before the block does, and another task may leave the block.

@@ -22,7 +22,7 @@ from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
-from kvclient.types import Bytes
+from kvclient.types import StrOrBytes
 from kvcommon.credentials import Credentials
 from kvcommon.transport import blocking_channel
 from kvcommon.watch_stream import BlockingWatchStream
@@ -30,10 +30,10 @@ from kvcommon.watch_stream import BlockingWatchStream
 Channel = grpc.Channel
 WatchStream = BlockingWatchStream
 OnDone = Callable[[Any, Exception | None], None]
-Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any] | tuple[Bytes, Any, Any]]
+Pairs = Mapping[Any, Any] | Iterable[tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]]
 """Keys and values, one after the other."""
 
-PATIENCE_S = 5.0
+WAKEUP_CHECK_S = 5.0
 """How long to wait before looking whether a wake-up was lost: a signal handler may raise in the thread that gives it."""
 
 
@@ -42,7 +42,7 @@ def Mutex() -> threading.Lock:
     return threading.Lock()
 
 
-class Home:
+class LoopBinding:
     """The process that a client's connections and threads belong to."""
 
     __slots__ = ("_pid",)
@@ -64,18 +64,18 @@ class Home:
     is_stopped = is_gone
 
 
-class Alarm:
+class TimerWheel:
     """Threads wait with a time-out of their own."""
 
     __slots__ = ()
 
 
-class Outcome:
+class Future:
     """What one caller waits for, once. A bare lock: a third of the cost of `threading.Event`."""
 
     __slots__ = ("_lock",)
 
-    def __init__(self, alarm: Alarm) -> None:
+    def __init__(self, alarm: TimerWheel) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
 
@@ -108,7 +108,7 @@ class Condition:
         self._condition.wait(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
 
 
-class Job:
+class Task:
     """Work that runs on a thread of its own and ends by itself."""
 
     def __init__(self, run: Callable[[], None], name: str) -> None:
@@ -132,16 +132,16 @@ class Job:
         self._thread.join(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
 
 
-class Jobs:
+class TaskGroup:
     """A group of jobs that can be waited for."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._jobs: weakref.WeakValueDictionary[int, threading.Thread] = weakref.WeakValueDictionary()
 
-    def start(self, run: Callable[[], None]) -> Job:
+    def start(self, run: Callable[[], None]) -> Task:
         """Start a job."""
-        job = Job(run, self._name)
+        job = Task(run, self._name)
         self._jobs[id(job._thread)] = job._thread
         return job
 
@@ -162,7 +162,7 @@ def run_from_accessor(run: Callable[[], None], error: Exception) -> None:
     run()
 
 
-class Pace:
+class Deferred:
     """Threads begin at once."""
 
     __slots__ = ("_go_on",)
@@ -170,12 +170,12 @@ class Pace:
     def __init__(self, go_on: Callable[[], None]) -> None:
         self._go_on = go_on
 
-    def next_turn(self) -> None:
+    def run(self) -> None:
         """Nothing to wait for."""
         self._go_on()
 
 
-class Gate:
+class Semaphore:
     """At most so many at once."""
 
     __slots__ = ("_permits",)
@@ -186,7 +186,7 @@ class Gate:
         for _ in range(size):
             self._permits.put(None)
 
-    def enter(self, deadline: float) -> bool:
+    def acquire(self, deadline: float) -> bool:
         """Wait for a permit until the monotonic time `deadline`. Return False if there was none."""
         try:
             self._permits.get(timeout=None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
@@ -194,7 +194,7 @@ class Gate:
             return False
         return True
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Return the permit."""
         self._permits.put(None)
 
@@ -291,7 +291,7 @@ def close_channel(channel: Channel) -> None:
     channel.close()
 
 
-def abandon(home: Home, channels: Sequence[Channel]) -> None:
+def abandon(home: LoopBinding, channels: Sequence[Channel]) -> None:
     """Close what a client left open that nobody has any more."""
     if not home.is_gone():
         for channel in channels:
@@ -312,7 +312,7 @@ def current_caller() -> object:
     return weakref.ref(threading.current_thread())
 
 
-class Body:
+class CancelScope:
     """The `with` block that a thread has entered. Unlike a task, a thread cannot be interrupted."""
 
     def interrupt(self) -> None:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
-from kvclient._sync.lock_key import Ticket, queue_name, this_process, wait_in_queue
+from kvclient._sync.lock_key import LockKey, queue_name, this_process, wait_in_queue
 from kvclient.expressions import Key, Put
 
 if TYPE_CHECKING:
@@ -39,28 +39,28 @@ class Party:
         ticket = wait_in_queue(partial(self._new_ticket, ttl), self._step, timeout, late)
         ticket.lease.revoke()
 
-    def _new_ticket(self, ttl: float, until: float) -> Ticket:
-        ticket = Ticket(self._client, self._prefix, ttl, 0.0, until)
-        ticket.state.renewals.bind(ticket.state, self, queue_name(self._prefix))
+    def _new_ticket(self, ttl: float, until: float) -> LockKey:
+        ticket = LockKey(self._client, self._prefix, ttl, 0.0, until)
+        ticket.state.keepalive.bind(ticket.state, self, queue_name(self._prefix))
         return ticket
 
-    def _step(self, ticket: Ticket) -> bool:
+    def _step(self, ticket: LockKey) -> bool:
         if not ticket.key:
             # The others may have counted the lost ticket and passed. They would not come again for a new one.
             if self._number and (self._read_gate(ticket))[0] >= self._number:
                 return True
             ticket.join(this_process(), RANGE_LIMIT_MAX - 1)
-            self._number = ticket.number
+            self._number = ticket.revision
         elif self._must_wait:
-            ticket.seen = ticket.wait(self._gate, self._gate + b"\0")
+            ticket.read_token = ticket.wait(self._gate, self._gate + b"\0")
         self._must_wait = False
         while True:
             passed, gate_revision = self._read_gate(ticket)
-            if passed >= ticket.number:
+            if passed >= ticket.revision:
                 return True
             waiting = sorted(
                 number
-                for number in (ticket.number, *(one.revision for one in ticket.ahead))
+                for number in (ticket.revision, *(one.revision for one in ticket.predecessors))
                 if number > passed
             )
             if len(waiting) < self._parties:
@@ -68,11 +68,11 @@ class Party:
                 return False
             last = waiting[len(waiting) // self._parties * self._parties - 1]
             opening = self._client.txn().if_(Key(self._gate).revision == gate_revision)
-            if opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).run(timeout=ticket.call_timeout):
-                if last == ticket.number:
+            if opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).commit(timeout=ticket.call_timeout):
+                if last == ticket.revision:
                     return True
 
-    def _read_gate(self, ticket: Ticket) -> tuple[int, int]:
+    def _read_gate(self, ticket: LockKey) -> tuple[int, int]:
         """Return the number of the last ticket that has passed, and the gate's revision."""
         found = self._client.get(self._gate, timeout=ticket.call_timeout)
         return (0, 0) if found is None else (int(found.value), found.revision)

@@ -17,9 +17,9 @@ from kvclient import types
 from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call
 from kvclient._write_order import RecentWrites, rounds_of
-from kvclient.errors import DeadlineExceeded, KvError, NotSentInTime, Overloaded, Unavailable
+from kvclient.errors import DeadlineExceeded, KvError, QueueTimeout, Overloaded, Unavailable
 from kvclient.types import (
-    Bytes,
+    StrOrBytes,
     Consistency,
     ConsistencyLike,
     DeleteResult,
@@ -53,8 +53,8 @@ class Batch:
 
     def put(
         self,
-        key: Bytes,
-        value: Bytes = requests.MISSING,
+        key: StrOrBytes,
+        value: StrOrBytes = requests.MISSING,
         *,
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
@@ -71,16 +71,16 @@ class Batch:
         return self._add(expiring(call, ttl, lease, keep_ttl), types.put_result_from)
 
     def get(
-        self, key: Bytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None
+        self, key: StrOrBytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None
     ) -> Batch:
         """Add a read; as the client's `get`."""
-        level = requests.read_level(consistency, max_staleness, self._default_read)
+        level = requests.read_consistency(consistency, max_staleness, self._default_read)
         call = requests.get_call(key, level, max_staleness)
         return self._add(call, partial(types.value_from, key=call.request.key))
 
     def delete(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         *,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
@@ -92,7 +92,7 @@ class Batch:
 
     def increment(
         self,
-        key: Bytes,
+        key: StrOrBytes,
         by: int = 1,
         *,
         min: int | None = None,
@@ -111,7 +111,7 @@ class Batch:
         with which that operation failed.
 
         A write waits for the previous write of the same key, unless both are increments. If that one timed out, the later
-        write is not sent and fails with `NotSentInTime`.
+        write is not sent and fails with `QueueTimeout`.
 
         A batch runs once, then raises `InvalidArgument`. Any number of operations may be in it: they leave in as many calls as
         needed, a node's together.
@@ -153,7 +153,7 @@ class Batch:
             calls = list(sent.values())
             recent.attach(calls)
             answers = self._execute_many(calls, left)
-            recent.on_answers(calls, answers)
+            recent.on_results(calls, answers)
             responses.update(zip(sent, answers, strict=True))
             for call, answer in zip(calls, answers, strict=True):
                 if call.method.is_write and _has_timed_out(answer):
@@ -173,8 +173,8 @@ def _has_timed_out(answer: Any | KvError) -> bool:
     )
 
 
-def _not_sent(call: Call, cause: KvError | None) -> NotSentInTime:
-    error = NotSentInTime(
+def _not_sent(call: Call, cause: KvError | None) -> QueueTimeout:
+    error = QueueTimeout(
         "not sent, because time ran out for the earlier operations of the batch; send it again", key=call.key
     )
     error.__cause__ = cause

@@ -40,10 +40,10 @@ class Group:
         calls = self._calls
         recording = self._recording
         for call in calls:
-            call.recording = recording
+            call.span = recording
         admission = Permit(calls, until)
         try:
-            client._admissions.take(admission)
+            client._admissions.acquire(admission)
             if client._router.map is None:
                 client._open(admission.deadline, recording)
             for call in calls:
@@ -60,11 +60,11 @@ class Group:
         finally:
             for call in calls:
                 client._request_ids.end(call)
-            client._admissions.leave(admission)
+            client._admissions.release(admission)
         if recording is not None:
             failed = sum(isinstance(result, KvError) for result in self._results.values())
             if failed:
-                recording.facts["kvnode.batch.failed"] = failed
+                recording.attributes["kvnode.batch.failed"] = failed
             recording.end(max(call.attempts for call in calls), None)
         return [self._results[index] for index in range(len(calls))]
 
@@ -77,7 +77,7 @@ class Group:
         while pending:
             now = time.monotonic()
             if recording is not None:
-                recording.begin(attempt, None)
+                recording.start_attempt(attempt, None)
             by_node: dict[str, list[int]] = {}
             for index in pending:
                 call = self._calls[index]
@@ -88,7 +88,7 @@ class Group:
                 by_node.setdefault(nodes[index], []).append(index)
             answers = self._attempt(by_node)
             if recording is not None:
-                recording.settle()
+                recording.end_stage()
             pause = 0.0
             paused_by = None
             retried = []
@@ -116,7 +116,7 @@ class Group:
             attempt += 1
             if paused_by is not None:
                 if recording is not None:
-                    recording.pause(paused_by)
+                    recording.start_backoff(paused_by)
                 _backend.sleep(pause)
 
     def _attempt(self, by_node: dict[str, list[int]]) -> dict[int, Any | KvError]:

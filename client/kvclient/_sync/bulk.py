@@ -13,7 +13,7 @@ from kvclient._backend import sync as _backend
 from kvclient._requests import RANGE_LIMIT_MAX, Call, delete_call, invalid, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Bytes, Consistency, KeyValue, RangePage
+from kvclient.types import StrOrBytes, Consistency, KeyValue, RangePage
 
 if TYPE_CHECKING:
     from kvclient._sync.operations import Operations
@@ -35,7 +35,7 @@ def put_many(
             sent = list(last.values())
             recent.attach(sent)
             answers = kv._execute_many(sent, timeout)
-            recent.on_answers(sent, answers)
+            recent.on_results(sent, answers)
             # An item that was replaced shares the outcome of the last item of its key, so `position` never skips it.
             outcomes = dict(zip(last, answers, strict=True))
             for call in calls:
@@ -90,7 +90,7 @@ def read_range(read_page: Callable[..., RangePage], limit: int | None, page_item
             left -= len(page.items)
 
 
-def delete_prefix(kv: Operations, prefix: Bytes, level: Consistency, timeout: float | None) -> int:
+def delete_prefix(kv: Operations, prefix: StrOrBytes, level: Consistency, timeout: float | None) -> int:
     """Delete all keys with `prefix`, page by page; returns how many. Raises the first error."""
     is_session = kv._default_read is Consistency.SESSION
     read = Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level

@@ -40,15 +40,15 @@ from kvclient._routing import Router
 from kvclient._statistics import Counters
 from kvclient._sync.batch_executor import Group
 from kvclient._sync.coordination import Coordination
-from kvclient._sync.keepalive import Renewals
-from kvclient._sync.limiter import Admissions
+from kvclient._sync.keepalive import LeaseKeepAlive
+from kvclient._sync.limiter import Limiter
 from kvclient._sync.operations import Operations
 from kvclient._sync.pool import ConnectionPool
 from kvclient._sync.session import Session
-from kvclient._sync.subscription import Streams
+from kvclient._sync.subscription import WatchStreams
 from kvclient._tracing import OperationSpan, Tracing
-from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
-from kvclient.types import Bytes
+from kvclient.errors import ClientClosed, KvError, RequestIdExpired, Unavailable, Unsupported
+from kvclient.types import StrOrBytes
 from kvclient.uri import ClusterUri
 
 REFRESH_S_MIN = 0.05
@@ -82,21 +82,21 @@ class Client(Operations, Coordination):
 
     def _reset(self) -> None:
         """Create the state that belongs to one process."""
-        home = _backend.Home()
+        home = _backend.LoopBinding()
         new_pool = partial(ConnectionPool, self._uri, self._router.health)
         self._pool = new_pool()
         self._mutex = _backend.Mutex()
         self._request_ids = RequestIds(_backend.Mutex())
         self._counters = Counters()
-        self._admissions = Admissions(self._uri.timeout)
+        self._admissions = Limiter(self._uri.timeout)
         self._search = SeedDiscovery(self._uri.endpoints, 2 * ASK_TIMEOUT_S)
-        self._seekers: dict[_backend.Outcome, None] = {}
+        self._seekers: dict[_backend.Future, None] = {}
         """The callers that wait for the first map."""
-        self._alarm = _backend.Alarm()
+        self._alarm = _backend.TimerWheel()
         self._refreshed_at = 0.0
         self._refreshing_until = 0.0
-        self._streams = Streams(self, home)
-        self._renewals = Renewals(self._uri, home, new_pool, self._rng)
+        self._streams = WatchStreams(self, home)
+        self._renewals = LeaseKeepAlive(self._uri, home, new_pool, self._rng)
         self._home = home  # This comes last, because other threads use the new state as soon as they see it.
 
     def _enter_process(self) -> None:
@@ -169,7 +169,7 @@ class Client(Operations, Coordination):
         """A session; with the `token` of another session, one that goes on from there."""
         return Session(self, token)
 
-    def locate(self, key: Bytes, *, timeout: float | None = None) -> types.Location:
+    def locate(self, key: StrOrBytes, *, timeout: float | None = None) -> types.Location:
         """Where `key` lives, as a node sees it now."""
         response = self._execute(requests.locate_call(key), timeout)
         return types.Location(response.shard, response.leader, tuple(response.replicas), response.epoch)
@@ -204,16 +204,16 @@ class Client(Operations, Coordination):
 
     def _execute_by(self, call: Call, until: float) -> Any:
         """Carry one operation, when its turn has come; `until` as that function says. Returns its response message."""
-        call.recording = self._tracing.start(call)
+        call.span = self._tracing.start(call)
         admission = Permit((call,), until)
         try:
-            self._admissions.take(admission)
+            self._admissions.acquire(admission)
             response = self._attempts(call, admission, self._pool)
         except BaseException as error:
             self._on_end(call, error)
             raise
         finally:
-            self._admissions.leave(admission)
+            self._admissions.release(admission)
         self._on_end(call, None)
         return response
 
@@ -229,12 +229,12 @@ class Client(Operations, Coordination):
         return response
 
     def _on_end(self, call: Call, error: BaseException | None) -> None:
-        if call.recording is not None:
-            call.recording.end(call.attempts, error)
+        if call.span is not None:
+            call.span.end(call.attempts, error)
         self._counters.count(call, error)
 
     def _attempts(self, call: Call, admission: Permit | None, pool: ConnectionPool) -> Any:
-        recording = call.recording
+        recording = call.span
         if self._router.map is None:
             self._open(call.deadline, recording)
         attempt = 1
@@ -247,7 +247,7 @@ class Client(Operations, Coordination):
                 now = time.monotonic()
                 call.attempts = attempt
                 if recording is not None:
-                    recording.begin(attempt, self._router.shard_for(call))
+                    recording.start_attempt(attempt, self._router.shard_for(call))
                 node = self._node_for(call, now, not_this)
                 share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable)
                 call.attempt_deadline = now + (call.deadline - now) * share
@@ -256,7 +256,7 @@ class Client(Operations, Coordination):
                 except KvError as error:
                     error.attempts = attempt
                     if recording is not None:
-                        recording.settle(error)
+                        recording.end_stage(error)
                     pause = self._on_failure(call, node, error, attempt, now, admission)
                     if pause is None:
                         final = _retry.final_error(error, last, in_doubt=call.in_doubt)
@@ -265,7 +265,7 @@ class Client(Operations, Coordination):
                         raise final from final.__cause__
                     if pause:
                         if recording is not None:
-                            recording.pause(error)
+                            recording.start_backoff(error)
                         _backend.sleep(pause)
                     last = error
                     attempt = attempt + 1
@@ -291,8 +291,8 @@ class Client(Operations, Coordination):
     # Learning from what comes back.
 
     def _on_answer(self, call: Call, response: Any, started: float) -> None:
-        if not call.continues:  # (What keeps those waiting is a key that many want, not the node.)
-            self._admissions.on_answer(started)
+        if not call.continues_txn:  # (What keeps those waiting is a key that many want, not the node.)
+            self._admissions.on_success(started)
         method = call.method
         if method is RANGE or method is OPERATION or method is LOCATE or method is LEASES:
             return
@@ -321,18 +321,18 @@ class Client(Operations, Coordination):
         call.in_doubt = call.in_doubt or not error.definite
         if self._router.on_error(call, node, error, now, now - started):
             self._refresh_soon()
-        if call.continues:
+        if call.continues_txn:
             pass  # (As in `_on_answer`.)
         elif _retry.is_overload(error, now - started):
             self._admissions.on_overload(started, now)
         elif admission is not None:
-            self._admissions.step_aside(admission)
-        if isinstance(error, SessionExpired) and self._request_ids.renew(call, error.clock):
+            self._admissions.release_during_backoff(admission)
+        if isinstance(error, RequestIdExpired) and self._request_ids.renew(call, error.clock):
             pause = 0.0
-        elif _retry.may_find_whole(error, attempt) or _retry.may_retry(
+        elif _retry.may_retry_corruption(error, attempt) or _retry.may_retry(
             error, is_repeatable=call.is_repeatable, in_doubt=call.in_doubt
         ):
-            pause = _retry.pause_before(error, attempt, self._rng)
+            pause = _retry.backoff_after(error, attempt, self._rng)
         else:
             return None
         # (What was refused for certain shall not end in doubt because the last attempt had no time for its answer.)
@@ -348,14 +348,14 @@ class Client(Operations, Coordination):
     ) -> None:
         """Wait for the first map, until `deadline`, or, without patience, until every address has failed once."""
         if recording is not None:
-            recording.open()
+            recording.start_discovery()
         search = self._search
         rounds = self._search.rounds
         while self._router.map is None:
             now = time.monotonic()
-            if search.refusal is not None or now >= deadline or (not is_patient and search.rounds > rounds):
+            if search.permanent_error is not None or now >= deadline or (not is_patient and search.rounds > rounds):
                 raise search.failure()
-            news = _backend.Outcome(self._alarm)
+            news = _backend.Future(self._alarm)
             with self._mutex:
                 node = search.next(now)
                 self._seekers[news] = None
@@ -423,11 +423,11 @@ class Client(Operations, Coordination):
         def on_topology(topology: cluster_pb2.TopologyResponse | None, error: KvError | None) -> None:
             now = time.monotonic()
             if topology is not None:
-                self._router.health.of(node).on_alive()
+                self._router.health.of(node).on_probe_succeeded()
                 if not self._take(topology, now):
                     error = Unavailable("the node has no map, or an old one", definite=True, node=node)
             elif not isinstance(error, ClientClosed):
-                self._router.health.on_silence(node, now)
+                self._router.health.on_probe_failed(node, now)
             on_answer(node, error)
 
         try:

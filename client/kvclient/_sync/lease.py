@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Self
 
 from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
-from kvclient._sync.keepalive import LeaseState, Part
-from kvclient.errors import DeadlineExceeded, LeaseEnded
-from kvclient.types import Bytes
+from kvclient._sync.keepalive import LeaseState, ShardLease
+from kvclient.errors import DeadlineExceeded, LeaseExpired
+from kvclient.types import StrOrBytes
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import boot_time
 
@@ -40,7 +40,7 @@ class Lost:
         state = self._state
         until = math.inf if timeout is None else time.monotonic() + timeout
         if not self:
-            with state.renewals.mutex:
+            with state.keepalive.mutex:
                 while not state.end_reason and time.monotonic() < until:
                     state.changed.wait(until)
         return self.is_set()
@@ -62,7 +62,7 @@ class Lease:
         self._state = LeaseState(client._renewals, ttl, delay, is_provisional=is_provisional)
 
     def __enter__(self) -> Self:
-        self._state.renewals.bind(self._state, self, "a lease")
+        self._state.keepalive.bind(self._state, self, "a lease")
         return self
 
     def __exit__(
@@ -76,18 +76,18 @@ class Lease:
         return Lost(self._state)
 
     @property
-    def remaining(self) -> float:
+    def ttl_remaining(self) -> float:
         """The seconds for which the lease will not expire, whatever happens."""
         if self.lost:
             return 0.0
         return max(0.0, min(self._state.deadline - boot_time(), self.ttl))
 
     def check(self) -> None:
-        """Raise `LeaseEnded` if the lease is lost. Makes no call."""
+        """Raise `LeaseExpired` if the lease is lost. Makes no call."""
         if reason := self._state.loss_reason():
-            raise LeaseEnded(f"the lease is over: {reason}")
+            raise LeaseExpired(f"the lease is over: {reason}")
 
-    def id_for(self, key: Bytes, *, timeout: float | None = None) -> int:
+    def id_for(self, key: StrOrBytes, *, timeout: float | None = None) -> int:
         """Return the lease's id in the shard of `key`, for `Put` and batches. The first use in a shard makes a call.
 
         Args:
@@ -104,7 +104,7 @@ class Lease:
         shard = shard_of(raw, self._client._count_shards(deadline))
         is_first = False
         try:
-            with state.renewals.mutex:
+            with state.keepalive.mutex:
                 while shard in state.granting:
                     if time.monotonic() >= deadline:
                         raise DeadlineExceeded("the lease was not granted in time", key=raw)
@@ -115,7 +115,7 @@ class Lease:
                 self._grant(shard, raw, timeout)
         finally:
             if is_first:
-                with state.renewals.mutex:
+                with state.keepalive.mutex:
                     state.granting.discard(shard)
                     state.changed.notify_all()
         self.check()
@@ -127,13 +127,13 @@ class Lease:
         Waits for at most the client's timeout and raises nothing. If the cluster cannot be reached, or the caller is cancelled,
         the revocation continues in the background; if that fails too, the lease expires.
         """
-        self._state.renewals.release(self._state)
+        self._state.keepalive.release(self._state)
 
     def _grant(self, shard: int, key: bytes, timeout: float | None) -> None:
         state = self._state
         call = grant_call(key, self.ttl + state.delay)
         response = self._client._execute(call, timeout)
-        part = Part(state, response.lease, key, response.clock_drift_max, self._client._execute_at_once)
-        with state.renewals.mutex:
+        part = ShardLease(state, response.lease, key, response.clock_drift_max, self._client._execute_at_once)
+        with state.keepalive.mutex:
             if not state.end_reason:
-                state.renewals.add(part, call.sent)
+                state.keepalive.add(part, call.sent)

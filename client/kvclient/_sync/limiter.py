@@ -12,70 +12,70 @@ from kvclient._backend import sync as _backend
 from kvclient._concurrency_limit import AdaptiveLimit, Permit
 
 
-class Admissions:
+class Limiter:
     """Of one client, whose operations may take `timeout` seconds from their turn on."""
 
     def __init__(self, timeout: float) -> None:
-        self._window = AdaptiveLimit(timeout)
+        self._limit = AdaptiveLimit(timeout)
         self._mutex = _backend.Mutex()
-        self._alarm = _backend.Alarm()
-        self._pace = _backend.Pace(self._admit)
+        self._alarm = _backend.TimerWheel()
+        self._pace = _backend.Deferred(self._admit)
 
     @property
     def size_max(self) -> int:
         """Operations that may take a turn together."""
-        return self._window.limit
+        return self._limit.limit
 
-    def take(self, admission: Permit) -> None:
+    def acquire(self, admission: Permit) -> None:
         """Wait until it is `admission`'s turn, or its deadline has passed. `leave` must follow in any case."""
         now = time.monotonic()
         with self._mutex:
-            may_be_next = self._window.enter(admission, now)
+            may_be_next = self._limit.enter(admission, now)
         if may_be_next:
-            self._pace.next_turn()
-        if not admission.is_under_way:
+            self._pace.run()
+        if not admission.is_admitted:
             self._wait(admission, now)
 
-    def leave(self, admission: Permit) -> None:
+    def release(self, admission: Permit) -> None:
         """It is over, or nobody waits for it any more."""
         with self._mutex:
-            self._window.leave(admission)
-        if self._window.waiting:
+            self._limit.leave(admission)
+        if self._limit.waiting:
             self._admit()
 
-    def step_aside(self, admission: Permit) -> None:
+    def release_during_backoff(self, admission: Permit) -> None:
         """It failed, not for too much load, and is tried again."""
         with self._mutex:
-            self._window.step_aside(admission)
+            self._limit.release_during_backoff(admission)
         self._admit()
 
-    def on_answer(self, sent: float) -> None:
+    def on_success(self, sent: float) -> None:
         """What was sent at `sent` went well."""
-        self._window.on_answer(sent, time.monotonic())
+        self._limit.on_success(sent, time.monotonic())
 
     def on_overload(self, sent: float, now: float) -> None:
         """A node had too much to do for what was sent at `sent`."""
         with self._mutex:
-            self._window.on_overload(sent, now)
+            self._limit.on_overload(sent, now)
 
     def _admit(self) -> None:
         with self._mutex:
-            admitted = self._window.admit(time.monotonic())
+            admitted = self._limit.admit(time.monotonic())
         for admission in admitted:
-            if admission.outcome is not None:
-                admission.outcome.set()
+            if admission.future is not None:
+                admission.future.set()
 
     def _wait(self, admission: Permit, since: float) -> None:
-        recording = admission.calls[0].recording
+        recording = admission.calls[0].span
         if recording is not None:
-            recording.begin(1, None)
+            recording.start_attempt(1, None)
         try:
             while True:
                 with self._mutex:
-                    if admission.is_under_way or time.monotonic() >= admission.deadline:
+                    if admission.is_admitted or time.monotonic() >= admission.deadline:
                         break
-                    admission.outcome = _backend.Outcome(self._alarm)
-                admission.outcome.wait(min(admission.deadline, time.monotonic() + _backend.PATIENCE_S))
+                    admission.future = _backend.Future(self._alarm)
+                admission.future.wait(min(admission.deadline, time.monotonic() + _backend.WAKEUP_CHECK_S))
         finally:
             waited = time.monotonic() - since
             for call in admission.calls:

@@ -22,7 +22,7 @@ from kvclient._backend import sync as _backend
 from kvclient._lease_requests import Duration, seconds
 from kvclient._requests import TIMEOUT_S_MAX, invalid
 from kvclient._sync.lease import Lost
-from kvclient._sync.lock_key import Ticket, queue_name, read_queue, this_process, wait_in_queue
+from kvclient._sync.lock_key import LockKey, queue_name, read_queue, this_process, wait_in_queue
 from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 
@@ -57,9 +57,9 @@ class _Use:
         self.is_block = is_block
         self.caller = _backend.current_caller()
         self.pid = os.getpid()
-        self.ticket: Ticket | None = None
-        self.body: _backend.Body | None = None
-        self.wakeup: _backend.Outcome | None = None
+        self.ticket: LockKey | None = None
+        self.body: _backend.CancelScope | None = None
+        self.wakeup: _backend.Future | None = None
         self.is_over = False
 
     def blocks(self, other: _Use) -> bool:
@@ -84,7 +84,7 @@ class Lock:
         self._client = client
         self._options = options
         self._name = queue_name(options.prefix)
-        self._ticket: Ticket | None = None
+        self._ticket: LockKey | None = None
         """The ticket of the latest acquisition."""
         self._uses: list[weakref.ref[_Use]] = []
         """The users of this object, in order. A use that a signal handler has interrupted drops out when it is collected."""
@@ -144,12 +144,12 @@ class Lock:
         return self._ticket is not None and not self._ticket.lease.lost
 
     @property
-    def token(self) -> int:
+    def fencing_token(self) -> int:
         """The fencing token of the latest acquisition. Every later holder has a greater one.
 
         Send it with each effect, and have the resource refuse a token below the greatest that it has seen.
         """
-        return self._latest().number
+        return self._latest().revision
 
     @property
     def lost(self) -> Lost:
@@ -157,15 +157,15 @@ class Lock:
         return self._latest().lease.lost
 
     @property
-    def remaining(self) -> float:
+    def ttl_remaining(self) -> float:
         """The seconds for which the lock's lease will not expire, whatever happens."""
-        return self._latest().lease.remaining
+        return self._latest().lease.ttl_remaining
 
     def check(self) -> None:
         """Raise `LockLost` if the lock is lost or was released. Makes no call."""
         self._latest().check()
 
-    def held(self) -> Compare:
+    def is_owner(self) -> Compare:
         """Return a comparison for `kv.txn().if_(...)` that is true only while the lock is held, whatever any clock says."""
         return Key(self._latest().key).exists()
 
@@ -173,7 +173,7 @@ class Lock:
         use = _Use(is_block=True)
         self._acquire(use, self._options.timeout)
         if self._options.raises_on_loss:
-            use.body = _backend.Body()
+            use.body = _backend.CancelScope()
             self._latest().state.on_lost = use.body.interrupt
         return self
 
@@ -189,7 +189,7 @@ class Lock:
             was_interrupted = use.body is not None and use.body.leave(error)
             self._release(use, self._options.raises_on_loss and (was_interrupted or error is None))
 
-    def _latest(self) -> Ticket:
+    def _latest(self) -> LockKey:
         if self._ticket is None:
             raise invalid("lock", f"{self._name} has not been acquired; use `with`, or call acquire()")
         return self._ticket
@@ -229,7 +229,7 @@ class Lock:
                     for one in earlier:
                         one.is_over = True
                     return True
-                wakeup = use.wakeup = _backend.Outcome(client._alarm)
+                wakeup = use.wakeup = _backend.Future(client._alarm)
             del uses, earlier  # These references would keep an interrupted use from being collected.
             if time.monotonic() >= until:
                 return False
@@ -270,30 +270,30 @@ class Lock:
                 if wakeup is not None:
                     wakeup.set()
 
-    def _new_ticket(self, until: float) -> Ticket:
+    def _new_ticket(self, until: float) -> LockKey:
         options = self._options
-        ticket = Ticket(self._client, options.prefix, options.ttl, options.delay, until)
-        ticket.state.renewals.bind(ticket.state, self, self._name)
+        ticket = LockKey(self._client, options.prefix, options.ttl, options.delay, until)
+        ticket.state.keepalive.bind(ticket.state, self, self._name)
         return ticket
 
     def _value(self) -> bytes | str:
         return this_process() if self._options.value is None else self._options.value
 
-    def _advance(self, ticket: Ticket) -> bool:
+    def _advance(self, ticket: LockKey) -> bool:
         """Join the queue, or wait for a ticket ahead to leave it. Return True if the lock is now held."""
         limit = self._options.limit
         if not ticket.key:
             ticket.join(self._value(), limit)
-        elif len(ticket.ahead) >= limit:
-            ticket.refresh(limit, ticket.wait(ticket.key, ticket.ahead[-1].key + b"\0"))
-        return len(ticket.ahead) < limit and ticket.confirm()
+        elif len(ticket.predecessors) >= limit:
+            ticket.refresh(limit, ticket.wait(ticket.key, ticket.predecessors[-1].key + b"\0"))
+        return len(ticket.predecessors) < limit and ticket.confirm()
 
-    def _try(self, ticket: Ticket) -> bool:
+    def _try(self, ticket: LockKey) -> bool:
         """Take the lock if it is free, without waiting in the queue. Return True if the lock is now held."""
         if ticket.key:  # A blocking caller joined between this one's read and its write.
             return self._advance(ticket)
         if ticket.join_if_free(self._value(), self._options.limit):
-            return len(ticket.ahead) < self._options.limit and ticket.confirm()
+            return len(ticket.predecessors) < self._options.limit and ticket.confirm()
         if (left := ticket.until - time.monotonic()) > 0:
             _backend.sleep(min(left, POLL_S))
         return False

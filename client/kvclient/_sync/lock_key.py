@@ -22,9 +22,9 @@ from kvclient._backend import sync as _backend
 from kvclient._lease_requests import revoke_call
 from kvclient._requests import invalid, key_bytes, quoted, range_call
 from kvclient._sync.lease import Lease
-from kvclient.errors import KvError, LeaseEnded, LockLost, LockTimeout, SessionLost
+from kvclient.errors import KvError, LeaseExpired, LockLost, LockTimeout, SessionInvalid
 from kvclient.expressions import Get, Key, Put, Range
-from kvclient.types import Bytes, Consistency, KeyValue, key_value_from
+from kvclient.types import StrOrBytes, Consistency, KeyValue, key_value_from
 
 if TYPE_CHECKING:
     from kvclient._sync.client import Client
@@ -37,7 +37,7 @@ CALL_TIMEOUT_S_MIN = 1.0
 """The time that a call gets however little is left of the waiter's timeout, so that a free lock is always acquired."""
 
 
-def line_prefix(kind: str, name: Bytes) -> bytes:
+def queue_prefix(kind: str, name: StrOrBytes) -> bytes:
     """Return the prefix of a queue's tickets, which has its name as the hash tag. Raises `InvalidArgument`."""
     raw = key_bytes(name)
     if b"{" in raw or b"}" in raw:
@@ -93,7 +93,7 @@ def read_queue(
     return found, revision
 
 
-class Ticket:
+class LockKey:
     """One attempt to stand in a queue. Its lease is provisional until `confirm` succeeds.
 
     Args:
@@ -113,11 +113,11 @@ class Ticket:
         self.is_failing = False
         self.key = b""
         """Empty until the ticket is in the queue."""
-        self.number = 0
+        self.revision = 0
         """The ticket's revision. Every later ticket has a greater one (invariant 20)."""
-        self.ahead: list[KeyValue] = []
+        self.predecessors: list[KeyValue] = []
         """The nearest tickets ahead, up to the number that was asked for."""
-        self.seen = b""
+        self.read_token = b""
         """The session token of the read that found them."""
 
     @property
@@ -140,11 +140,11 @@ class Ticket:
     def _lost(self, reason: str) -> LockLost:
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
 
-    def join(self, value: Bytes, count: int) -> None:
+    def join(self, value: StrOrBytes, count: int) -> None:
         """Join the queue and read `count` tickets ahead, in one log entry."""
         self._join(value, count, None)
 
-    def join_if_free(self, value: Bytes, limit: int) -> bool:
+    def join_if_free(self, value: StrOrBytes, limit: int) -> bool:
         """Join the queue only if it has fewer than `limit` tickets. Return True if the ticket has joined.
 
         Callers that try at the same moment all see a free slot. Each of them therefore also writes a guard key, on the
@@ -158,7 +158,7 @@ class Ticket:
             guard_revision = self._join(value, limit, guard_revision)
         return True
 
-    def _join(self, value: Bytes, count: int, guard_revision: int | None) -> int | None:
+    def _join(self, value: StrOrBytes, count: int, guard_revision: int | None) -> int | None:
         """Write the ticket. Return None on success, or the guard key's revision if that is not `guard_revision`."""
         lease = self.lease.id_for(self._prefix, timeout=self.call_timeout)
         session = self._client.session()
@@ -171,7 +171,7 @@ class Ticket:
             txn.if_(Key(guard).revision == guard_revision).then(Put(guard, value, lease=lease)).else_(
                 Get(guard)
             )
-        result: Any = txn.run(timeout=self.call_timeout)
+        result: Any = txn.commit(timeout=self.call_timeout)
         if not result.succeeded:
             return int(result.results[0].revision) if result.results[0] is not None else 0
         page, written = result.results[:2]
@@ -181,14 +181,14 @@ class Ticket:
         if len(ahead) < count and page.next_page_token:  # The page has ended among deleted tickets.
             ahead, seen = self._read_ahead(written.key, count, seen)
         self.key = written.key
-        self.number = written.revision
-        self.ahead = ahead
-        self.seen = seen
+        self.revision = written.revision
+        self.predecessors = ahead
+        self.read_token = seen
         return None
 
     def refresh(self, count: int, since: bytes) -> None:
         """Read `count` tickets ahead again, at least as of the token `since`. Raises `LockLost` if this ticket is gone."""
-        self.ahead, self.seen = self._read_ahead(self.key, count, since)
+        self.predecessors, self.read_token = self._read_ahead(self.key, count, since)
 
     def _read_ahead(self, key: bytes, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
         found, revision = read_queue(self._client, self._prefix, key, count + 1, since, self.call_timeout)
@@ -206,14 +206,14 @@ class Ticket:
             prefix=self._prefix[:-1],
             start=start,
             end=end,
-            resume=self.seen,
+            resume=self.read_token,
             keys_only=True,
             timeout=self.call_timeout,
         ) as watch:
             while (left := self.until - time.monotonic()) > 0 and watch.next(min(left, POLL_S)) is None:
                 self.check()
                 self.report(self.state.renewal_error)
-            return watch.token
+            return watch.resume_token
 
     def confirm(self) -> bool:
         """Make the lease one that a holder can rely on. After an outage, that waits for a renewal.
@@ -225,9 +225,9 @@ class Ticket:
             LockLost: The lease has ended.
         """
         state = self.state
-        with state.renewals.mutex:
+        with state.keepalive.mutex:
             while (
-                not (is_confirmed := state.renewals.promote(state))
+                not (is_confirmed := state.keepalive.promote(state))
                 and not state.end_reason
                 and time.monotonic() < self.until
             ):
@@ -237,7 +237,7 @@ class Ticket:
 
     def discard(self) -> None:
         """Remove the ticket for certain, so that a barrier cannot count it beside its successor. Raises transient errors."""
-        self.state.renewals.release(self.state, wait_s=0)
+        self.state.keepalive.release(self.state, wait_s=0)
         for part in list(self.state.parts.values()):
             try:
                 self._client._execute(revoke_call(part.anchor, part.id), self.call_timeout)
@@ -247,11 +247,11 @@ class Ticket:
 
 
 def wait_in_queue(
-    new_ticket: Callable[[float], Ticket],
-    step: Callable[[Ticket], bool],
+    new_ticket: Callable[[float], LockKey],
+    step: Callable[[LockKey], bool],
     timeout: float | None,
     late: str,
-) -> Ticket:
+) -> LockKey:
     """Repeat `step` until it returns True, through any outage of the cluster. A ticket that is lost is replaced.
 
     Args:
@@ -277,7 +277,7 @@ def wait_in_queue(
                 if step(ticket):
                     return ticket
                 failure = ""
-            except (LeaseEnded, SessionLost):
+            except (LeaseExpired, SessionInvalid):
                 is_stale = True
                 _backend.sleep(_retry.BACKOFF_S_MIN)
             except KvError as error:
@@ -293,7 +293,7 @@ def wait_in_queue(
                 failure = failure or ticket.state.renewal_error
                 raise LockTimeout(f"{late}; the cluster did not answer: {failure}" if failure else late)
     except BaseException:
-        ticket.state.renewals.release(ticket.state, wait_s=CALL_TIMEOUT_S_MIN)
+        ticket.state.keepalive.release(ticket.state, wait_s=CALL_TIMEOUT_S_MIN)
         raise
 
 

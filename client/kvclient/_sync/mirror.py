@@ -18,9 +18,9 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
-from kvclient._sync.subscription import Follower
+from kvclient._sync.subscription import Subscription
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvclient.types import Bytes, KeyValue, key_value_from
+from kvclient.types import StrOrBytes, KeyValue, key_value_from
 from kvcommon.hashing import shard_of
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ DENIAL_POLL_S = 1.0
 """The interval at which `wait_for` checks whether the nodes refuse the mirror's credentials."""
 
 
-class Mirror(Follower, Mapping[Bytes, KeyValue]):
+class Mirror(Subscription, Mapping[StrOrBytes, KeyValue]):
     """A mapping that follows the keys with a prefix, made by `kv.mirror`. It is complete once it is entered.
 
     Reading it makes no call, and works while the cluster is unreachable; `stale_for` tells for how long that has been so. A
@@ -90,7 +90,7 @@ class Mirror(Follower, Mapping[Bytes, KeyValue]):
         if self._pid != os.getpid():
             message = "this mirror was opened before the process forked; call `mirror.open()` in the child"
             _backend.run_from_accessor(self._resubscribe, ClientClosed(message, definite=True))
-        if self._streams.home.is_stopped():
+        if self._streams.binding.is_stopped():
             raise ClientClosed(
                 "the mirror does not follow the store, because its event loop is not running", definite=True
             )
@@ -100,7 +100,7 @@ class Mirror(Follower, Mapping[Bytes, KeyValue]):
         if error is not None:
             raise copy(error)
 
-    def __getitem__(self, key: Bytes) -> KeyValue:
+    def __getitem__(self, key: StrOrBytes) -> KeyValue:
         self._check_opened()
         raw = key.encode() if isinstance(key, str) else key
         with self._mutex:

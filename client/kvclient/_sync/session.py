@@ -29,7 +29,7 @@ OVERLAPPING_MAX = 64
 class _Locks:
     def __init__(self) -> None:
         self.mutex = _backend.Mutex()
-        self.gate = _backend.Gate(OVERLAPPING_MAX)
+        self.gate = _backend.Semaphore(OVERLAPPING_MAX)
 
 
 class Session(Operations, Watching):
@@ -75,7 +75,7 @@ class Session(Operations, Watching):
     def _execute(self, call: Call, timeout: float | None) -> Any:
         until = self._client.until(timeout)
         gate = self._process_locks().gate
-        if not gate.enter(until):
+        if not gate.acquire(until):
             raise DeadlineExceeded(
                 f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key
             )
@@ -85,7 +85,7 @@ class Session(Operations, Watching):
             self._on_answer(call, sent, response)
             return response
         finally:
-            gate.leave()
+            gate.release()
 
     def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
         until = self._client.until(timeout)
@@ -119,5 +119,5 @@ class Session(Operations, Watching):
         else:
             served = (response.served,)
         with self._process_locks().mutex:
-            self._token.on_answer(sent, [one.session for one in served])
+            self._token.on_response(sent, [one.session for one in served])
             self._reads.record(call, response)

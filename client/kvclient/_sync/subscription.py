@@ -32,11 +32,11 @@ CREDIT = 4 * 1024 * 1024
 DENIAL_GRACE_S = 10.0
 
 
-class Streams:
+class WatchStreams:
     """Gives a client's feeds connections and time."""
 
-    def __init__(self, client: Client, home: _backend.Home) -> None:
-        self.home = home
+    def __init__(self, client: Client, home: _backend.LoopBinding) -> None:
+        self.binding = home
         self._client = weakref.proxy(
             client
         )  # (A client that nobody has any more says that it was not closed.)
@@ -47,16 +47,16 @@ class Streams:
         self.feeds.on_failure = self._on_failure
         self._open: dict[_backend.WatchStream, None] = {}
         self._put_off: list[Callable[[], None]] = []
-        self._stepping: _backend.Job | None = None
+        self._stepping: _backend.Task | None = None
         self._closing = _backend.Condition(self.mutex)
         self._is_closed = False
 
-    def keep_going(self) -> None:
+    def ensure_running(self) -> None:
         """Feeds are about to be added, with the mutex held. Raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
         if self._stepping is None:
-            self._stepping = _backend.Job(self._step, "kvclient watches")
+            self._stepping = _backend.Task(self._step, "kvclient watches")
 
     def do_soon(self, work: Callable[[], None]) -> None:
         """With the mutex: now, or with the next step. The garbage collector ends loops on any thread, also on its holder."""
@@ -91,14 +91,14 @@ class Streams:
             try:
                 while not self.feeds.is_idle:
                     self._closing.wait(time.monotonic() + STEP_S)
-                    if self.home.is_gone():
+                    if self.binding.is_gone():
                         return  # Greenlets survive a fork, and the child must not continue its parent's watches.
                     while self._put_off:
                         self._put_off.pop()()
                     self.feeds.step()
             except BaseException:
                 # Without this job a watch cannot survive a failure, so it must not appear to be alive.
-                if not self.home.is_gone():
+                if not self.binding.is_gone():
                     self.feeds.close("the client's background task was cancelled")
                 raise
             finally:
@@ -140,7 +140,7 @@ class Streams:
 class _WeakSink:
     """Passes responses to a watch or mirror without keeping it alive. Its feeds end when it is garbage-collected."""
 
-    def __init__(self, follower: Follower, streams: Streams) -> None:
+    def __init__(self, follower: Subscription, streams: WatchStreams) -> None:
         feeds = follower._feeds
         # The garbage collector runs on any thread, so the feeds are removed by the next step, with the mutex held.
         self._follower = weakref.ref(
@@ -157,7 +157,7 @@ class _WeakSink:
             follower.on_error(error)
 
 
-class Follower(ABC):
+class Subscription(ABC):
     """A `Sink` with a feed in each shard of its keys."""
 
     def __init__(self, client: Client, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
@@ -215,7 +215,7 @@ class Follower(ABC):
             raise invalid("watch", "is being opened by another task or thread; make another one")
         try:
             with self._mutex:
-                self._streams.keep_going()
+                self._streams.ensure_running()
                 self._starting = set(shards)
                 sink = _WeakSink(self, self._streams)
                 for shard in shards:
@@ -236,7 +236,7 @@ class Follower(ABC):
     def close(self) -> None:
         """Stop following the keys, also at the nodes. Callers that wait for a change return."""
         self._is_closed = True
-        if not self._streams.home.is_gone():
+        if not self._streams.binding.is_gone():
             self._streams.do_soon(partial(self._stop, list(self._feeds.values())))
 
     @property
@@ -245,7 +245,7 @@ class Follower(ABC):
 
         It is below 2 while all is well, and grows while a shard cannot be reached or has no majority.
         """
-        if self._streams.home.is_gone():
+        if self._streams.binding.is_gone():
             return math.inf
         with self._mutex:
             return max(map(self._streams.feeds.staleness, self._feeds.values()), default=math.inf)

@@ -24,13 +24,13 @@ from kvclient import types
 from kvclient._lease_requests import Duration, keep_ttl_of
 from kvclient._requests import Call
 from kvclient._sync.txn import Txn
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, NotSentInTime, Overloaded, Unavailable
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, QueueTimeout, Overloaded, Unavailable
 from kvclient.expressions import Delete, Increment, Key, Put, replacing
-from kvclient.types import Bytes, Consistency
+from kvclient.types import StrOrBytes, Consistency
 
-IN_LINE_S = 4.5
+RESERVE_TIMEOUT_S = 4.5
 """For one call of a read that stands in line: what its first attempt gets of that is more than a node keeps it waiting."""
-LEAVE_S = 0.5
+RELEASE_TIMEOUT_S = 0.5
 """For telling others that it is their turn: afterwards a node knows by itself."""
 
 
@@ -40,7 +40,7 @@ class _State(enum.Enum):
     CLOSED = "has ended: make a new one"
 
 
-class Line:
+class Reservation:
     """The place of one transaction, over all its attempts, among those that want the same keys: see `Turn` in kv.proto.
 
     The first attempt waits only where others stand in line, and for one key. Each further one first reads what the one before
@@ -61,14 +61,14 @@ class Line:
         return kv_pb2.Turn(transaction=self.transaction, waited_ms=waited_ms, within_ms=within_ms, **how)
 
 
-class Transaction:
+class OptimisticTransaction:
     """Made by `kv.transaction()`, for `with`; see there."""
 
     def __init__(
         self,
         execute: Callable[[Call, float | None], Any],
         deadline: float | None = None,
-        line: Line | None = None,
+        line: Reservation | None = None,
     ) -> None:
         self._execute = execute
         self._deadline = deadline
@@ -86,7 +86,7 @@ class Transaction:
         self.result: types.TxnResult | None = None
         """Of the commit; None before it, and where there was nothing to commit."""
 
-    def __enter__(self) -> Transaction:
+    def __enter__(self) -> OptimisticTransaction:
         if self._state is not _State.NEW:
             raise requests.invalid("transaction", "was begun already: make a new one")
         self._state = _State.OPEN
@@ -112,7 +112,7 @@ class Transaction:
         ):
             self._leave(self._line)
 
-    def get(self, key: Bytes) -> bytes | None:
+    def get(self, key: StrOrBytes) -> bytes | None:
         """What `key` holds; None if it does not exist.
 
         What this transaction has written itself comes first; else it is a strong read, made once a key. The value alone: of a
@@ -139,7 +139,7 @@ class Transaction:
         if self._line is None:
             return _seen(self._execute(requests.get_call(key, Consistency.STRONG, None), left))
         try:
-            return _seen(self._execute(requests.get_in_turn_call(key, self._line.turn(left)), left))
+            return _seen(self._execute(requests.reserved_get_call(key, self._line.turn(left)), left))
         except Conflict:  # Others stand in line.
             if not self._turns:
                 return self._fetch_in_turn(self._line, key)
@@ -147,32 +147,32 @@ class Transaction:
             self._read.setdefault(key, (None, 0))
             raise
 
-    def _fetch_in_turn(self, line: Line, key: bytes) -> tuple[bytes | None, int]:
+    def _fetch_in_turn(self, line: Reservation, key: bytes) -> tuple[bytes | None, int]:
         while True:
             left = self._time_left()
             self._turns[key] = None
             try:
-                call = requests.get_in_turn_call(key, line.turn(left, wait=True))
-                return _seen(self._execute(call, IN_LINE_S if left is None else min(left, IN_LINE_S)))
+                call = requests.reserved_get_call(key, line.turn(left, wait=True))
+                return _seen(self._execute(call, RESERVE_TIMEOUT_S if left is None else min(left, RESERVE_TIMEOUT_S)))
             except Conflict:  # After a second; the place is kept.
                 pass
             except (Unavailable, Overloaded, DeadlineExceeded):
                 # The call's own timeout is over. The transaction's may be longer, for example to outlast an election.
-                if left is None or left <= IN_LINE_S:
+                if left is None or left <= RESERVE_TIMEOUT_S:
                     raise
 
-    def _leave(self, line: Line) -> None:
+    def _leave(self, line: Reservation) -> None:
         """Nothing was committed that would have told the others that it is their turn."""
         with suppress(KvError):
             for key in self._turns:
                 left = self._time_left()
-                call = requests.get_in_turn_call(key, line.turn(None, over=True))
-                self._execute(call, LEAVE_S if left is None else min(left, LEAVE_S))
+                call = requests.reserved_get_call(key, line.turn(None, over=True))
+                self._execute(call, RELEASE_TIMEOUT_S if left is None else min(left, RELEASE_TIMEOUT_S))
 
     def put(
         self,
-        key: Bytes,
-        value: Bytes,
+        key: StrOrBytes,
+        value: StrOrBytes,
         *,
         ttl: Duration | None = None,
         lease: int | None = None,
@@ -198,14 +198,14 @@ class Transaction:
             self._writes.get(raw), Put(raw, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
         )
 
-    def delete(self, key: Bytes) -> None:
+    def delete(self, key: StrOrBytes) -> None:
         """Delete `key` at commit."""
         self._check_open()
         delete = Delete(key)
         self._writes[delete.key] = delete
 
     def increment(
-        self, key: Bytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None
+        self, key: StrOrBytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None
     ) -> None:
         """Add `by` to the number that `key` holds, at commit. The key need not be read, so others may add to it meanwhile.
 
@@ -228,7 +228,7 @@ class Transaction:
         writes = sorted(self._writes.values(), key=lambda write: write.key not in self._read)
         txn = Txn(self._execute, self._line.transaction if self._line is not None else b"").then(*writes)
         txn.if_(*(Key(key).revision == revision for key, (_, revision) in self._read.items()))
-        self.result = txn.run(timeout=self._time_left())
+        self.result = txn.commit(timeout=self._time_left())
         if self._writes:
             self._turns = {key: None for key in self._turns if key not in self._read}
         if not self.result.succeeded:
@@ -237,12 +237,12 @@ class Transaction:
             )
 
     def _time_left(self) -> float | None:
-        """For the next operation; None: as long as the client allows. Raises `NotSentInTime`."""
+        """For the next operation; None: as long as the client allows. Raises `QueueTimeout`."""
         if self._deadline is None:
             return None
         left = self._deadline - time.monotonic()
         if left <= 0:
-            raise NotSentInTime("time ran out before the transaction was committed")
+            raise QueueTimeout("time ran out before the transaction was committed")
         return left
 
     def _check_open(self) -> None:

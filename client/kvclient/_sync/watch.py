@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
-from kvclient._sync.subscription import Follower
+from kvclient._sync.subscription import Subscription
 from kvclient.changes import Change, Resync, change_from
 from kvclient.errors import ClientClosed
 
@@ -24,7 +24,7 @@ RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
-class Watch(Follower):
+class Watch(Subscription):
     """Made by `kv.watch`. Enter it, then iterate: no change behind the entering is missed. It goes on by itself over failures
     of nodes. A loop over one that was not entered opens it, and closes it when it is left."""
 
@@ -41,7 +41,7 @@ class Watch(Follower):
         """The keys that have come so far, by shard."""
 
     @property
-    def token(self) -> bytes:
+    def resume_token(self) -> bytes:
         """`kv.watch(..., resume=token)` goes on behind the last change that was taken, in any process. `kv.session(token)`
         reads nothing older than that. Opaque."""
         tokens = self._tokens.copy()  # This needs no mutex, which a forked child may inherit locked.
@@ -63,7 +63,7 @@ class Watch(Follower):
         loses nothing. Raises `Compacted` (only with `resync=False`), `ClientClosed`."""
         until = 0.0 if timeout == 0 else self._client.until(timeout)
         self._check_opened()
-        if self._streams.home.is_gone() and not self._is_closed:
+        if self._streams.binding.is_gone() and not self._is_closed:
             raise ClientClosed(
                 "this watch belongs to the process that this one was forked from, or to an event loop that has ended; "
                 "continue with kv.watch(..., resume=watch.token)",

@@ -7,11 +7,11 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import invalid, quoted, read_level, token_bytes, watch_request
+from kvclient._requests import invalid, quoted, read_consistency, token_bytes, watch_request
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.watch import Watch
 from kvclient.changes import ChangeKind
-from kvclient.types import Bytes, Consistency, ConsistencyLike
+from kvclient.types import StrOrBytes, Consistency, ConsistencyLike
 
 if TYPE_CHECKING:
     from kvclient._sync.client import Client
@@ -32,11 +32,11 @@ class Watching(ABC):
 
     def watch(
         self,
-        key: Bytes | None = None,
+        key: StrOrBytes | None = None,
         *,
-        prefix: Bytes | None = None,
-        start: Bytes | None = None,
-        end: Bytes | None = None,
+        prefix: StrOrBytes | None = None,
+        start: StrOrBytes | None = None,
+        end: StrOrBytes | None = None,
         snapshot: bool = False,
         resume: bytes | None = None,
         resync: bool = True,
@@ -57,7 +57,7 @@ class Watching(ABC):
         remembers the changes since, what is different comes, and then a `Resync`; without `resync` that raises `Compacted`.
         `previous`: with what each key held before. `superseded`: also eventual writes that took no effect.
         """
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         request = watch_request(key, prefix, start, end, level, max_staleness)
         request.snapshot, request.resume, request.resync = (
             bool(snapshot),
@@ -78,7 +78,7 @@ class Watching(ABC):
 
     def mirror(
         self,
-        prefix: Bytes,
+        prefix: StrOrBytes,
         *,
         keys_only: bool = False,
         consistency: ConsistencyLike | None = None,
@@ -90,7 +90,7 @@ class Watching(ABC):
         with kv.mirror("flag/") as flags:
             if "flag/new-checkout" in flags: ...
         """
-        level = read_level(consistency, max_staleness, self._default_read)
+        level = read_consistency(consistency, max_staleness, self._default_read)
         request = watch_request(None, prefix, None, None, level, max_staleness)
         request.snapshot, request.resync, request.keys_only = True, True, bool(keys_only)
         request.only.extend((kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE))

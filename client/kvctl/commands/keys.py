@@ -174,8 +174,8 @@ def get(
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
     left = (
         ""
-        if found.ttl is None
-        else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
+        if found.ttl_remaining is None
+        else f", {duration_text(found.ttl_remaining)} left" + f" of lease {found.lease}" * bool(found.lease)
     )
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Result(
@@ -408,23 +408,23 @@ def operation(
     ] = False,
 ) -> Answers:
     """Ask what became of an eventual write. Exit code 1 if nobody knows it, 4 if --wait runs out of time."""
-    from kvclient import OperationState
+    from kvclient import WriteState
 
     deadline = time.monotonic() + call.timeout_s
     with open_client(call) as client:
-        result = client.operation(operation_id)
+        result = client.write_status(operation_id)
         while (
             wait
-            and result.state in (OperationState.PENDING, OperationState.UNKNOWN)
+            and result.state in (WriteState.PENDING, WriteState.UNKNOWN)
             and time.monotonic() < deadline
         ):
             time.sleep(SETTLE_POLL_S)
-            result = client.operation(operation_id)
-    is_known = result.state is not OperationState.UNKNOWN
+            result = client.write_status(operation_id)
+    is_known = result.state is not WriteState.UNKNOWN
     if not is_known and not call.as_json:
         raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
     why = ""
-    if result.state is OperationState.SUPERSEDED:
+    if result.state is WriteState.SUPERSEDED:
         winner = f"revision {result.superseded_by}" if result.superseded_by else "a write no longer known"
         why = f"  by {winner} ({result.reason.name.lower().replace('_', ' ')})"
     place = f"  revision {result.revision}" if result.revision else ""
@@ -442,7 +442,7 @@ def operation(
         Notice(served_text(result.served), aside=True),
     ]
     yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
-    if wait and result.state is OperationState.PENDING:
+    if wait and result.state is WriteState.PENDING:
         raise CliError(
             ExitCode.UNAVAILABLE, "PENDING", f"operation {operation_id} still waits for its place in the log",
             "its shard has no leader, or cannot hear the node that took the write: see kvctl topology",

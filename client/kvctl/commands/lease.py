@@ -29,16 +29,16 @@ def list_(
 ) -> Result:
     """Show the leases that live, with what is left of their time, and their first keys."""
     with open_client(call) as client:
-        found = list(islice(client.leases(), limit + 1))
+        found = list(islice(client.list_leases(), limit + 1))
     data = []
     rows = []
     for one in found[:limit]:
         keys = [call.encoding.json_field("key", key) for key in one.keys]
-        data.append({"lease": str(one.id), "ttl_s": one.ttl, "left_s": one.left, "first_keys": keys})
+        data.append({"lease": str(one.id), "ttl_s": one.ttl, "left_s": one.ttl_remaining, "first_keys": keys})
         shown = " ".join(map(call.encoding.encode, one.keys[:KEYS_SHOWN])) + " and more" * (
             len(one.keys) > KEYS_SHOWN
         )
-        rows.append([str(one.id), duration_text(one.ttl), duration_text(one.left), shown])
+        rows.append([str(one.id), duration_text(one.ttl), duration_text(one.ttl_remaining), shown])
     parts: list[Part] = [
         Table(["lease", "ttl", "left", "keys"], rows, right="ttl left", data="keys") if rows else "no leases"
     ]
@@ -57,7 +57,7 @@ def revoke(
     Its holder hears of it only with its next renewal: until then a lock may have two holders. End the process first.
     """
     with open_client(call) as client:
-        if not client.revoke(lease):
+        if not client.revoke_lease(lease):
             raise CliError(
                 ExitCode.NOT_FOUND,
                 "NOT_FOUND",

@@ -215,7 +215,7 @@ def add(
             name: address
         }
         own = Credentials.of_environment()
-        has_tls = bool(own.authorities)
+        has_tls = bool(own.ca_certs)
         text = config_of(
             name,
             shape.cluster_id,

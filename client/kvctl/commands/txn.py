@@ -82,7 +82,7 @@ def run(
             .if_(*map(_compare, transaction.comparisons))
             .then(*map(_operation, transaction.then))
             .else_(*map(_operation, transaction.otherwise))
-            .run()
+            .commit()
         )
     operations = transaction.then if result.succeeded else transaction.otherwise
     if not result.succeeded and not operations:

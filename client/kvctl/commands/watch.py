@@ -71,7 +71,7 @@ def watch(
             yield Result(parts=[Notice("watching; Ctrl-C ends it", aside=True)])
         for change in itertools.islice(_each(changes), count):
             line = (
-                json.dumps(_data(call, change, changes.token, explain))
+                json.dumps(_data(call, change, changes.resume_token, explain))
                 if call.as_json
                 else _text(call, change, explain)
             )
@@ -109,8 +109,8 @@ def _data(call: Context, change: Change | Resync, token: bytes, explain: bool) -
     if isinstance(change, Resync):
         keys = [call.encoding.json_field("key", key) for key in sorted(change.keys)]
         return {"kind": "resync", "shard": change.shard, "keys": keys, "token": token.hex()}
-    data = {"kind": change.kind, **item_json(call, change.key, change.item), "cause": change.cause}
-    data |= {"shard": change.shard, "place": change.place, "more": change.more}
+    data = {"kind": change.kind, **item_json(call, change.key, change.kv), "cause": change.cause}
+    data |= {"shard": change.shard, "place": change.revision, "more": change.txn_continues}
     data |= {
         name: value
         for name in ("transaction_id", "operation_id", "traceparent")
@@ -138,10 +138,10 @@ def _text(call: Context, change: Change | Resync, explain: bool) -> str:
     show = call.encoding.shorten
     remarks = [
         change.cause if change.cause in ("expired", "revoked") else "",
-        "tentative" if change.item.tentative else "",
+        "tentative" if change.kv.tentative else "",
         change.reason.name.lower().replace("_", " ") if change.reason else "",
         f"was {show(change.previous.value)}" if change.previous is not None else "",
-        explanation(change) if explain and change.place and change.cause != "snapshot" else "",
+        explanation(change) if explain and change.revision and change.cause != "snapshot" else "",
     ]
     fields = (
         change.kind,

@@ -79,14 +79,14 @@ class Checks:
 
     async def settled(
         self, client: kvclient.AsyncClient, operation_id: str
-    ) -> kvclient.OperationResult | None:
+    ) -> kvclient.WriteStatus | None:
         """Wait until an eventual write has its place in the log. Returns the last answer; None: there was none."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         result = None
         while time.monotonic() < deadline:
             try:
-                result = await client.operation(operation_id, timeout=NODE_TIMEOUT_S)
-                if result.state not in (kvclient.OperationState.PENDING, kvclient.OperationState.UNKNOWN):
+                result = await client.write_status(operation_id, timeout=NODE_TIMEOUT_S)
+                if result.state not in (kvclient.WriteState.PENDING, kvclient.WriteState.UNKNOWN):
                     break
             except kvclient.KvError:
                 pass  # an election, or a node that has just come back: ask again

@@ -414,7 +414,7 @@ class Demo:
         self.story.latencies(rows)
 
 
-def state_name(fate: kvclient.OperationResult | None) -> str:
+def state_name(fate: kvclient.WriteStatus | None) -> str:
     """What became of an eventual write, in a word."""
     return fate.state.name if fate is not None else "UNKNOWN"
 

@@ -67,7 +67,7 @@ class Pair:
         ]
         puts = [Put(key, str(balance)) for key, balance in zip(self.keys, balances, strict=True)]
         try:
-            result = await self._client.txn().if_(*compares).then(*puts).run()
+            result = await self._client.txn().if_(*compares).then(*puts).commit()
         except OutcomeUnknown as error:
             return error.reason
         if not result.succeeded:
@@ -107,7 +107,7 @@ class Transfers:
         result = (
             await self._client.txn()
             .then(*(Put(key, str(OPENING)) for pair in self.pairs for key in pair.keys))
-            .run()
+            .commit()
         )
         revisions = revisions_of(result)
         for position, pair in enumerate(self.pairs):
@@ -183,7 +183,7 @@ class Transfers:
         """All balances, in one read-only transaction."""
         from kvclient import Get
 
-        result = await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).run()
+        result = await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).commit()
         return [int(value.text) for value in cast("tuple[Value, ...]", result.results)]
 
 

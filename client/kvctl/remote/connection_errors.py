@@ -76,10 +76,10 @@ def look_at(endpoint: str) -> str | TlsProblem:
     """Return what is wrong with an address, or "" if a gRPC server accepts the connection."""
     credentials = Credentials.of_environment()
     try:
-        if credentials.authorities and (found := _look_with_credentials(endpoint, credentials)) is not None:
+        if credentials.ca_certs and (found := _look_with_credentials(endpoint, credentials)) is not None:
             return found
         if _is_settings(_answer(endpoint, HTTP_2) or b""):
-            return NO_TLS if credentials.authorities else ""
+            return NO_TLS if credentials.ca_certs else ""
         answer = _answer(endpoint, HTTP_1)
     except ConnectionRefusedError:
         return REFUSED

@@ -25,7 +25,7 @@ async def idle(kv: kvclient.AsyncClient) -> None:
         await asyncio.gather(*kv._pool.background._tasks, return_exceptions=True)
         await asyncio.sleep(0)
     for connection in kv._pool.connections.values():
-        assert (connection._lane.in_flight, connection._lane.queued) == (0, 0)
+        assert (connection._batcher.in_flight, connection._batcher.queued) == (0, 0)
     session = kv._request_ids._session
     assert session is None or (session.acknowledged == session._last and not session._ended)
 

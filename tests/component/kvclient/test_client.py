@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient import Consistency, OperationState, Role, SupersededReason, errors
+from kvclient import Consistency, WriteState, ReplicaRole, SupersededReason, errors
 from tests.support.fake_cluster import FakeCluster, running_cluster
 
 LONE_SURROGATE = "\ud800"
@@ -26,7 +26,7 @@ async def test_put_and_get_strong_text_and_bytes_round_trip(
     assert value is not None
     assert (value.value, value.version) == (b"\x00\xff", 2)
     assert (value.revision, value.create_revision) == (second.revision, first.revision)
-    assert value.served.role is Role.LEADER
+    assert value.served.role is ReplicaRole.LEADER
     assert value.served.consistency is Consistency.STRONG
     assert value.served.node == cluster.leader_of("schlüssel").name
     assert value.served.staleness == 0.0
@@ -140,14 +140,14 @@ async def test_eventual_write_superseded_is_told_by_its_operation_id(
     cluster.holds_eventual = True
     lost = await kv.put("k", "eventual", consistency="eventual", acks=2)
     assert (lost.revision, lost.acks, bool(lost.operation_id)) == (0, 2, True)
-    assert (await kv.operation(lost.operation_id)).state is OperationState.PENDING
+    assert (await kv.write_status(lost.operation_id)).state is WriteState.PENDING
     strong = await kv.put("k", "strong")
     cluster.settle()
-    fate = await kv.operation(lost.operation_id)
-    assert fate.state is OperationState.SUPERSEDED
+    fate = await kv.write_status(lost.operation_id)
+    assert fate.state is WriteState.SUPERSEDED
     assert fate.reason is SupersededReason.STRONG_WRITE
     assert (fate.superseded_by, fate.key) == (strong.revision, b"k")
-    assert (await kv.operation("n9.1")).state is OperationState.UNKNOWN
+    assert (await kv.write_status("n9.1")).state is WriteState.UNKNOWN
 
 
 async def test_eventual_read_may_be_tentative_and_prefers_no_leader(

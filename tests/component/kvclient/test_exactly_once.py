@@ -129,7 +129,7 @@ async def test_write_one_after_the_other_acknowledges_all_before(
         await victim
     (refused,) = await kv.batch().put("k", "4", if_revision=99).run()
     assert isinstance(refused, errors.CompareFailed)
-    await kv.txn().then(Put("k", "5")).run()
+    await kv.txn().then(Put("k", "5")).commit()
     last = cluster.request_ids[-1]
     assert last is not None
     assert (last.sequence, last.acknowledged) == (5, 4)
@@ -280,7 +280,7 @@ async def test_session_expired_again_and_again_is_told(
 ) -> None:
     """Three renewals, then the error, which is definite."""
     everywhere(cluster, expired(5))
-    with pytest.raises(errors.SessionExpired) as caught:
+    with pytest.raises(errors.RequestIdExpired) as caught:
         await kv.put("k", "v")
     assert caught.value.definite
     assert caught.value.clock == 5
@@ -296,16 +296,16 @@ async def test_session_expired_after_an_attempt_in_doubt_is_outcome_unknown(
     everywhere(cluster, expired(5))
     with pytest.raises(errors.OutcomeUnknown) as caught:
         await write(kv)
-    assert isinstance(caught.value.cause, errors.SessionExpired)
+    assert isinstance(caught.value.cause, errors.RequestIdExpired)
     assert len({one.session for one in cluster.request_ids if one is not None}) == 1
 
 
 @pytest.mark.parametrize("clock", ["", "-1", "nonsense", str(1 << 64), "9" * 5_000])
 def test_session_expired_clock_that_is_none_is_not_used(clock: str) -> None:
     """Only a 64-bit number is a clock."""
-    assert errors.SessionExpired("x", metadata={"clock": clock}).clock == 0
-    assert errors.SessionExpired("x").clock == 0
-    assert errors.SessionExpired("x", metadata={"clock": str((1 << 64) - 1)}).clock == (1 << 64) - 1
+    assert errors.RequestIdExpired("x", metadata={"clock": clock}).clock == 0
+    assert errors.RequestIdExpired("x").clock == 0
+    assert errors.RequestIdExpired("x", metadata={"clock": str((1 << 64) - 1)}).clock == (1 << 64) - 1
 
 
 async def test_write_answers_and_maps_teach_the_clock(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:

@@ -71,8 +71,8 @@ async def test_increments_in_transactions_and_batches(kv: kvclient.AsyncClient) 
     order = (
         kv.txn().if_(Key("stock").number > 5).then(Increment("stock", -9, min=0), Put("order", "9 pieces"))
     )
-    assert (await order.run()).results[0].value == 1  # type: ignore[union-attr]
-    again = await kv.txn().then(Increment("stock", -9, min=0)).else_(Increment("stock", -1)).run()
+    assert (await order.commit()).results[0].value == 1  # type: ignore[union-attr]
+    again = await kv.txn().then(Increment("stock", -9, min=0)).else_(Increment("stock", -1)).commit()
     assert (again.succeeded, again.results[0].value) == (False, 0)  # type: ignore[union-attr]
     (one,) = await kv.batch().increment("stock", 7).run()
     assert one.value == 7  # type: ignore[union-attr]
@@ -81,7 +81,7 @@ async def test_increments_in_transactions_and_batches(kv: kvclient.AsyncClient) 
 async def test_increment_in_a_transaction_needs_no_read(kv: kvclient.AsyncClient) -> None:
     """Several of one key are one; what is written besides, or read afterwards, is refused by name."""
 
-    async def body(t: kvclient.AsyncTransaction) -> None:
+    async def body(t: kvclient.AsyncOptimisticTransaction) -> None:
         t.increment("n", 2)
         t.increment("n", 3)
         with pytest.raises(errors.InvalidArgument, match="read it before"):

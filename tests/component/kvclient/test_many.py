@@ -157,10 +157,10 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
             (await kv.get_result("plain")).value,
             (await kv.batch().get("plain").run())[0],
         ]
-        read += (await kv.txn().then(kvclient.Get("plain")).run()).results
+        read += (await kv.txn().then(kvclient.Get("plain")).commit()).results
         for value in read:
             assert isinstance(value, kvclient.Value)
-            with pytest.raises(errors.NotJson, match="key 'plain': the value is no JSON"):
+            with pytest.raises(errors.InvalidJson, match="key 'plain': the value is no JSON"):
                 value.json()
         for wrong in (datetime.date(2026, 1, 1), float("nan"), {"\ud800"}):
             with pytest.raises(errors.InvalidArgument, match="json: cannot be written"):

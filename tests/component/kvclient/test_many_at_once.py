@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._backend import sync
-from kvclient._concurrency_limit import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
+from kvclient._concurrency_limit import LIMIT_INITIAL, LIMIT_MAX
 from tests.sim.loop import SimulatedLoop
 from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
@@ -24,13 +24,13 @@ async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_ho
         held = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(2))
         batch = kv.batch()
-        for number in range(UNDER_WAY_MAX):
+        for number in range(LIMIT_MAX):
             batch.put(f"busy{number}", "x")
         busy = asyncio.create_task(batch.run(timeout=60))
         while not cluster.calls("Batch"):
             await asyncio.sleep(0.001)
         patient = asyncio.create_task(kv.put("patient", "x"))
-        with pytest.raises(errors.NotSentInTime) as late:
+        with pytest.raises(errors.QueueTimeout) as late:
             await kv.put("hurried", "x", timeout=1.3)
         assert late.value.definite
         held.set()
@@ -61,20 +61,20 @@ def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_wai
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nothing of it leaves while another operation has the only place."""
-    monkeypatch.setattr(sync, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(sync, "WAKEUP_CHECK_S", 0.01)
     with (
         running_cluster() as (cluster, do),
         kvclient.connect_sync(cluster.uri) as kv,
         ThreadPoolExecutor() as threads,
     ):
-        kv._admissions._window.limit = 1
+        kv._admissions._limit.limit = 1
         held = asyncio.Event()
         cluster.leader_of("k").faults.append(Fault(stall=held))
         first = threads.submit(kv.put, "k", "1", timeout=60)
         while not cluster.calls("Put"):
             time.sleep(0.001)
         waiting = [threads.submit(kv.put, "k", "2", timeout=60), threads.submit(kv.put, "k", "3", timeout=60)]
-        with pytest.raises(errors.NotSentInTime):
+        with pytest.raises(errors.QueueTimeout):
             kv.put("k", "4", timeout=0.3)
         assert (cluster.calls("Put"), cluster.calls("Batch")) == (1, 0)
         do(_set(held))
@@ -91,14 +91,14 @@ async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(clust
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
         assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100
-        assert kv._admissions.size_max < UNDER_WAY_AT_FIRST
+        assert kv._admissions.size_max < LIMIT_INITIAL
 
 
 async def test_client_closed_all_that_wait_are_told(cluster: FakeCluster) -> None:
     """Nobody waits for a turn in a client that is closed."""
     kv = kvclient.connect(cluster.uri)
     await kv.open()
-    writes = [asyncio.create_task(kv.put(f"k{number}", "x")) for number in range(2 * UNDER_WAY_MAX)]
+    writes = [asyncio.create_task(kv.put(f"k{number}", "x")) for number in range(2 * LIMIT_MAX)]
     await asyncio.sleep(0)
     await kv.close()
     ended = await asyncio.gather(*writes, return_exceptions=True)

@@ -10,7 +10,7 @@ async def test_delete_result_is_false_if_the_key_did_not_exist(kv: AsyncClient) 
     await kv.put_many(dict.fromkeys("abc", ""))
     for existed in (True, False):
         results = [await kv.delete("a"), *await kv.batch().delete("b").run()]
-        results += (await kv.txn().then(Delete("c")).run()).results
+        results += (await kv.txn().then(Delete("c")).commit()).results
         assert [bool(result) for result in results] == [existed] * 3
 
 
@@ -26,6 +26,6 @@ async def test_results_of_reads_are_false_if_nothing_is_there(kv: AsyncClient) -
     await kv.put("k", "")
     for key, exists in (("k", True), ("absent", False)):
         results = [await kv.get(key), await kv.get_result(key), await kv.range_page(prefix=key)]
-        results += (await kv.txn().then(Get(key), Range(prefix=key)).run()).results
+        results += (await kv.txn().then(Get(key), Range(prefix=key)).commit()).results
         assert [bool(result) for result in results] == [exists] * 5
     assert RangePage((), b"next", ())

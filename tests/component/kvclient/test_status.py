@@ -20,8 +20,8 @@ STRANGER = f"failed to connect to all addresses; last error: UNAVAILABLE: ipv4:{
 TABLE = [
     (C.FAILED_PRECONDITION, "NOT_LEADER", errors.NotLeader, errors.NotLeader, True),
     (C.FAILED_PRECONDITION, "WRONG_SHARD", errors.WrongShard, errors.WrongShard, True),
-    (C.FAILED_PRECONDITION, "SESSION_EXPIRED", errors.SessionExpired, errors.SessionExpired, True),
-    (C.FAILED_PRECONDITION, "SESSION_LOST", errors.SessionLost, errors.SessionLost, True),
+    (C.FAILED_PRECONDITION, "SESSION_EXPIRED", errors.RequestIdExpired, errors.RequestIdExpired, True),
+    (C.FAILED_PRECONDITION, "SESSION_LOST", errors.SessionInvalid, errors.SessionInvalid, True),
     (C.FAILED_PRECONDITION, "CHANGE_REFUSED", errors.KvError, errors.KvError, True),
     (C.FAILED_PRECONDITION, "COMPARE_FAILED", errors.CompareFailed, errors.CompareFailed, True),
     (C.UNAVAILABLE, "NO_LEADER", errors.NoLeader, errors.NoLeader, True),
@@ -33,7 +33,7 @@ TABLE = [
     (C.INVALID_ARGUMENT, "INVALID_ARGUMENT", errors.InvalidArgument, errors.InvalidArgument, True),
     (C.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", errors.DeadlineExceeded, errors.DeadlineExceeded, True),
     (C.OUT_OF_RANGE, "COMPACTED", errors.Compacted, errors.Compacted, True),
-    (C.DATA_LOSS, "CORRUPT", errors.Corrupt, errors.Corrupt, True),
+    (C.DATA_LOSS, "CORRUPT", errors.DataLoss, errors.DataLoss, True),
     (C.PERMISSION_DENIED, "WRONG_CLUSTER", errors.WrongCluster, errors.WrongCluster, True),
     (C.PERMISSION_DENIED, "OLD_COPY", errors.WrongCluster, errors.WrongCluster, True),
     (C.INTERNAL, "INTERNAL", errors.InternalError, errors.OutcomeUnknown, False),
@@ -182,7 +182,7 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         f"key {shown} at node {NODE}: does not exist, not the expected 77 (COMPARE_FAILED). "
     )
     assert text.count(shown) == 1
-    inside = str(errors.Corrupt(f"the record of {key!r} is damaged.", key=key, node=NODE))
+    inside = str(errors.DataLoss(f"the record of {key!r} is damaged.", key=key, node=NODE))
     assert inside.startswith(f"node {NODE}: the record of {shown} is damaged (CORRUPT). ")
     assert str(errors.KvError("broken", key=key)) == f"key {shown}: broken (INTERNAL)."
 

@@ -61,11 +61,11 @@ def test_sync_client_all_operations_work(running: Running) -> None:
         assert [item.key for item in kv.range(prefix="tour/")] == [b"tour/a", b"tour/b"]
         assert kv.count(prefix="tour/") == 2
         eventual = kv.put("tour/c", "y", consistency="eventual")
-        assert kv.operation(eventual.operation_id).state is kvclient.OperationState.APPLIED
+        assert kv.write_status(eventual.operation_id).state is kvclient.WriteState.APPLIED
         session = kv.session()
         session.delete("tour/c")
         assert session.get("tour/c") is None
-        result = kv.txn().if_(kvclient.Key("tour/a").exists()).then(kvclient.Get("tour/a")).run()
+        result = kv.txn().if_(kvclient.Key("tour/a").exists()).then(kvclient.Get("tour/a")).commit()
         assert isinstance(result.results[0], kvclient.Value)
         with kv.transaction() as t:
             t.put("tour/d", t.get("tour/a") or b"")
@@ -113,7 +113,7 @@ def test_sync_client_threads_coalesce_and_every_one_gets_its_own_answer(running:
     with kvclient.connect_sync(cluster.uri) as kv:
         assert in_threads(16, work) == []
         for connection in kv._pool.connections.values():
-            assert (connection._lane.in_flight, connection._lane.queued) == (0, 0)
+            assert (connection._batcher.in_flight, connection._batcher.queued) == (0, 0)
     assert cluster.calls("Batch") > before
 
 
@@ -158,7 +158,7 @@ def test_sync_client_threads_that_increment_in_transactions_lose_none(running: R
     """Plain functions; those that lose are run again; every write has a number of its own."""
     cluster, _ = running
 
-    def increment(t: kvclient.Transaction) -> None:
+    def increment(t: kvclient.OptimisticTransaction) -> None:
         t.put("counter", str(int(t.get("counter") or 0) + 1))
 
     with kvclient.connect_sync(cluster.uri) as kv:
@@ -262,7 +262,7 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
             return False
 
         def is_idle() -> bool:
-            return not any(one._lane.in_flight or one._lane.queued for one in kv._pool.connections.values())
+            return not any(one._batcher.in_flight or one._batcher.queued for one in kv._pool.connections.values())
 
         kv.put("k", "0")
         line = 1
@@ -320,4 +320,4 @@ def test_sync_client_queued_call_whose_time_is_over_is_not_sent(running: Running
         with pytest.raises(errors.DeadlineExceeded, match="before the operation was sent") as caught:
             connection.wait(ticket)
         assert caught.value.definite
-        assert connection._lane.in_flight == 0
+        assert connection._batcher.in_flight == 0

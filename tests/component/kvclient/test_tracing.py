@@ -566,13 +566,13 @@ def test_recording_an_answer_that_comes_too_late_changes_nothing(caplog: pytest.
     assert recorded is not None
     place = ServerAttributes("n1.example:7401")
     late = errors.DeadlineExceeded("no answer in time")
-    recorded.begin(1, None)
-    first = recorded.leave(call.started + 1, place, {})
-    recorded.settle(late)
-    recorded.begin(2, None)
-    second = recorded.leave(call.started + 2, place, {})
-    recorded.answer(first, call.started + 3, None)
-    recorded.answer(second, call.started + 4, None)
+    recorded.start_attempt(1, None)
+    first = recorded.start_call(call.started + 1, place, {})
+    recorded.end_stage(late)
+    recorded.start_attempt(2, None)
+    second = recorded.start_call(call.started + 2, place, {})
+    recorded.end_call(first, call.started + 3, None)
+    recorded.end_call(second, call.started + 4, None)
     recorded.end(2, None)
     assert caplog.records == []  # The SDK would warn of a span that is ended twice.
     calls = traced.spans("client.call")
@@ -746,7 +746,7 @@ def test_sync_client_spans_of_threads_that_share_batches_have_their_own_calls() 
         for thread in threads:
             thread.join(10)
         kv.batch().get("a").get("b").run()
-        kv.txn().then(kvclient.Put("k", "v")).run()
+        kv.txn().then(kvclient.Put("k", "v")).commit()
     node = cluster.nodes["n1"]
     operations = [*traced.spans("Put"), *traced.spans("Get"), *traced.spans("Txn")]
     assert len(operations) == 81

@@ -225,7 +225,7 @@ async def test_transaction_of_a_session_is_seen_by_its_reads(
 # run_in_transaction
 
 
-async def increment(t: kvclient.AsyncTransaction) -> int:
+async def increment(t: kvclient.AsyncOptimisticTransaction) -> int:
     """One more in "n"."""
     number = int(await t.get("n") or 0) + 1
     t.put("n", str(number))
@@ -250,9 +250,9 @@ async def test_run_in_transaction_conflict_of_the_server_is_run_again_after_grow
 
     monkeypatch.setattr(backend, "sleep", sleep)
     cluster.leader_of("n").refusals.extend((lambda kind, key: kind == "txn", CONFLICT) for _ in range(4))
-    seen: list[kvclient.AsyncTransaction] = []
+    seen: list[kvclient.AsyncOptimisticTransaction] = []
 
-    async def body(t: kvclient.AsyncTransaction) -> int:
+    async def body(t: kvclient.AsyncOptimisticTransaction) -> int:
         seen.append(t)
         return await increment(t)
 
@@ -292,7 +292,7 @@ async def test_run_in_transaction_late_after_a_conflict_raises_the_conflict(
     """What kept it from succeeding says more than that the time is over; without one it is the time."""
     lost = 0
 
-    async def body(t: kvclient.AsyncTransaction) -> None:
+    async def body(t: kvclient.AsyncOptimisticTransaction) -> None:
         nonlocal lost
         lost += 1
         if lost == 2:
@@ -320,7 +320,7 @@ async def test_run_in_transaction_other_errors_pass_and_unknown_outcomes_are_not
     """Only a conflict is known to have changed nothing, and to be worth another run."""
     runs = 0
 
-    async def body(t: kvclient.AsyncTransaction) -> None:
+    async def body(t: kvclient.AsyncOptimisticTransaction) -> None:
         nonlocal runs
         runs += 1
         t.put("n", "1")

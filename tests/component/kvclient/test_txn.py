@@ -25,7 +25,7 @@ async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient
     txn.then(Put("stock/1", "2"), Get("stock/1")).then(
         Delete("old"), Get("none"), Range(prefix="stock/")
     ).else_(Get("old"))
-    result = await txn.run()
+    result = await txn.commit()
     assert result.succeeded is True
     put, got, deleted, missing, page = result.results
     assert isinstance(put, kvclient.PutResult)
@@ -51,7 +51,7 @@ async def test_txn_a_comparison_fails_takes_else(kv: kvclient.AsyncClient) -> No
         .if_(Key("a").exists(), Key("b").absent())
         .then(Put("a", "1"))
         .else_(Put("b", "1"), Get("a"))
-        .run()
+        .commit()
     )
     assert result.succeeded is False
     assert len(result.results) == 2
@@ -70,7 +70,7 @@ async def test_txn_goes_to_the_leader_of_its_anchor(
         .if_(Key("compared").absent())
         .then(Get("read"), Put(name, "v"))
         .else_(Put("other", "v"))
-        .run()
+        .commit()
     )
     assert cluster.calls("Txn") == 1
     (request,) = cluster.leader_of(name).transactions
@@ -82,11 +82,11 @@ async def test_txn_read_only_carries_no_id_and_is_repeated_like_a_read(
 ) -> None:
     """It has nothing to execute once: a lost answer costs only time; a write in a branch that is not taken makes it a write."""
     cluster.leader_of("a").faults.append(Fault(lose_answer=True))
-    result = await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Range(prefix="a")).run()
+    result = await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Range(prefix="a")).commit()
     assert result.results == (None,)
     assert cluster.calls("Txn") == 2
     assert cluster.request_ids == [None, None]
-    await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Delete("a")).run()
+    await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Delete("a")).commit()
     assert cluster.request_ids[-1] is not None
 
 
@@ -94,7 +94,7 @@ async def test_txn_conflict_is_told_and_not_repeated(cluster: FakeCluster, kv: k
     """Whoever lost decides whether to try again."""
     cluster.leader_of("a").refusals.append((lambda kind, key: kind == "txn", CONFLICT))
     with pytest.raises(errors.Conflict) as caught:
-        await kv.txn().then(Put("a", "1")).run()
+        await kv.txn().then(Put("a", "1")).commit()
     assert caught.value.definite
     assert caught.value.key is None
     assert cluster.calls("Txn") == 1
@@ -104,7 +104,7 @@ async def test_txn_no_leader_is_retried(cluster: FakeCluster, kv: kvclient.Async
     """Definite refusals that pass are retried, as for any operation."""
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: kind == "txn", NO_LEADER))
-    assert (await kv.txn().then(Put("a", "1")).run()).succeeded
+    assert (await kv.txn().then(Put("a", "1")).commit()).succeeded
     assert cluster.calls("Txn") > 1
 
 
@@ -117,7 +117,7 @@ async def test_txn_never_leaves_in_a_batch() -> None:
         busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
         while node.calls["Get"] < 2:
             await asyncio.sleep(0)
-        assert (await kv.txn().then(Put("a", "1")).run()).succeeded
+        assert (await kv.txn().then(Put("a", "1")).commit()).succeeded
         event.set()
         await asyncio.gather(*busy)
         assert node.batch_sizes == []
@@ -133,7 +133,7 @@ async def test_txn_of_a_session_sends_its_token_and_takes_the_one_that_covers_al
     session = kv.session()
     await session.put("before", "1")
     sent = session.token
-    result = await session.txn().then(*(Put(key, "v") for key in keys)).run()
+    result = await session.txn().then(*(Put(key, "v") for key in keys)).commit()
     assert [request.session for node in cluster.nodes.values() for request in node.transactions] == [sent]
     assert {served.shard for served in result.served} == {cluster.shard_of(key) for key in keys}
     assert parse_token(session.token)[0].keys() >= {served.shard for served in result.served}
@@ -148,13 +148,13 @@ async def test_txn_too_large_or_writing_a_key_twice_is_refused_before_it_is_sent
     """128 comparisons and operations are the protocol's limit; both branches may write the same key."""
     largest = kv.txn().if_(*(Key(f"c{number}").absent() for number in range(64)))
     largest.then(*(Put(f"k{number}", "") for number in range(64)))
-    assert (await largest.run()).succeeded
+    assert (await largest.commit()).succeeded
     with pytest.raises(errors.InvalidArgument) as caught:
         await (
             kv.txn()
             .then(*(Get(f"k{number}") for number in range(100)))
             .else_(*(Get("k") for _ in range(29)))
-            .run()
+            .commit()
         )
     assert caught.value.field == "txn"
     twice = {
@@ -163,18 +163,18 @@ async def test_txn_too_large_or_writing_a_key_twice_is_refused_before_it_is_sent
     }
     for branch, txn in twice.items():
         with pytest.raises(errors.InvalidArgument) as caught:
-            await txn.run()
+            await txn.commit()
         assert caught.value.field == branch
     assert cluster.calls("Txn") == 1
-    await kv.txn().then(Put("k", "1"), Get("k")).else_(Delete("k")).run()
+    await kv.txn().then(Put("k", "1"), Get("k")).else_(Delete("k")).commit()
 
 
 async def test_txn_runs_once_and_takes_only_its_parts(kv: kvclient.AsyncClient) -> None:
     """Misuse names what is wrong."""
     txn = kv.txn().then(Put("k", "1"))
-    await txn.run()
+    await txn.commit()
     with pytest.raises(errors.InvalidArgument, match="build a new one"):
-        await txn.run()
+        await txn.commit()
     wrong: list[tuple[Any, Any, str]] = [
         (kv.txn().if_, True, "compare"),
         (kv.txn().if_, Key("a").value, "compare"),

@@ -61,7 +61,7 @@ def test_pem_of_other_tools_is_the_same_to_the_sdk_the_node_and_kvwire(form: str
     for path in NODE.write(tmp_path).iterdir():
         path.write_bytes(FORMS[form](path.read_bytes()))
     read = Credentials.read(tmp_path)
-    assert (read.authorities, read.certificate, read.key) == (AUTHORITY.pem, NODE.pem, NODE.key_pem)
+    assert (read.ca_certs, read.cert_chain, read.private_key) == (AUTHORITY.pem, NODE.pem, NODE.key_pem)
     assert read.renewed() is read
     assert diagnosis(tmp_path) == ""
     kvwire.ssl_channel_credentials(*map(FORMS[form], (AUTHORITY.pem, NODE.key_pem, NODE.pem)))
@@ -86,7 +86,7 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
     bundle = trusted_certificate(AUTHORITY, "300c300a06082b06010505070301")
     bundle += trusted_certificate(Issued("rejected"), "300ca00a06082b06010505070301")
     bundle += trusted_certificate(Issued("mail"), "300c300a06082b06010505070304")
-    assert Credentials(bundle).authorities == AUTHORITY.pem
+    assert Credentials(bundle).ca_certs == AUTHORITY.pem
 
 
 @pytest.mark.parametrize(
@@ -229,18 +229,18 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     early = Issued("admin", AUTHORITY, begins=DAY)
     channel = open_channel(first)
     valid.write(tmp_path)
-    assert in_use(channel).certificate == valid.pem
+    assert in_use(channel).cert_chain == valid.pem
     of_early_root = Issued("admin", Issued("next root", begins=DAY))
     for invalid in (Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY), of_early_root, early):
         invalid.write(tmp_path)
-        assert in_use(channel).certificate == valid.pem
+        assert in_use(channel).cert_chain == valid.pem
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8-sig")
     later = open_channel(first)
-    assert (in_use(later).certificate, in_use(later).token) == (valid.pem, TOKEN)
+    assert (in_use(later).cert_chain, in_use(later).token) == (valid.pem, TOKEN)
     monkeypatch.setattr(
         x509, "datetime", type("Later", (datetime,), {"now": lambda zone: datetime.now(UTC) + 2 * DAY})
     )
-    assert in_use(channel).certificate == early.pem
+    assert in_use(channel).cert_chain == early.pem
     await channel.close()
     await later.close()
 

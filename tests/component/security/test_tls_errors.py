@@ -140,7 +140,7 @@ async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> Non
 async def test_rejected_client_can_still_write_and_then_read_the_alert() -> None:
     """In TLS 1.3 a client writes before it learns of the rejection. A reset would fail the write and hide the alert."""
     own = FAILURES["client expired"][1]
-    context = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
+    context = kvwire.ssl_channel_credentials(own.ca_certs, own.private_key, own.cert_chain).context
 
     def call(address: str) -> None:
         with context.wrap_socket(

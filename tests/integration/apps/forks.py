@@ -52,7 +52,7 @@ def blocking(uri):
         kv.put(f"{key}/random/{kv._rng.random()}", "")
         assert (lock.owned(), bool(lease.lost), lock.acquire(blocking=False)) == (False, True, False)
         assert raises(errors.LockLost, lock.release)
-        assert raises(errors.LeaseEnded, lambda: kv.put(f"{key}/leased", "", lease=lease))
+        assert raises(errors.LeaseExpired, lambda: kv.put(f"{key}/leased", "", lease=lease))
         lease.revoke()
         with kv.lock(f"{key}/of-children"):
             in_children(1, lambda: kv.increment(key))
@@ -86,7 +86,7 @@ def busy(uri):
         value = session.increment(key).value
         mirror.wait_for(lambda: int(mirror[key].text) >= value, timeout=20)
         assert raises(errors.ClientClosed, lambda: watch.next(0))
-        with kv.watch(f"{key}/watched", resume=watch.token):
+        with kv.watch(f"{key}/watched", resume=watch.resume_token):
             watch.close()
 
     threads = [threading.Thread(target=load, daemon=True) for _ in range(2)]

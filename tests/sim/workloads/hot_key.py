@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvclient import AsyncTransaction
+from kvclient import AsyncOptimisticTransaction
 from kvnode.errors import KvnodeError
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
@@ -38,7 +38,7 @@ async def _count(world: World, name: str) -> int:
     count = 0
     until = world.loop.time() + TIME_S
 
-    async def body(t: AsyncTransaction) -> None:
+    async def body(t: AsyncOptimisticTransaction) -> None:
         number = int(await t.get(KEY) or 0)
         t.put(b"note of " + name.encode(), b"%d" % number)
         t.put(KEY, b"%d" % (number + 1))

@@ -157,9 +157,9 @@ class Holders:
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":
-                    await kv.txn().if_(lock.held()).then(Put(self._fenced_key, str(lock.token))).run()
-                    if rng.random() < 0.3 and len(line := await kv.holders(name, limit=3)) > 1:
-                        await kv.txn().if_(Key(line[0].key).exists()).then(Delete(line[1].key)).run()
+                    await kv.txn().if_(lock.is_owner()).then(Put(self._fenced_key, str(lock.fencing_token))).commit()
+                    if rng.random() < 0.3 and len(line := await kv.lock_queue(name, limit=3)) > 1:
+                        await kv.txn().if_(Key(line[0].key).exists()).then(Delete(line[1].key)).commit()
             finally:
                 del self._inside[lock]
 
@@ -171,7 +171,7 @@ class Holders:
             await (
                 kv.txn()
                 .then(*[Put(key, self._value(lease), lease=await lease.id_for(key)) for key in keys])
-                .run()
+                .commit()
             )
             await lease.lost.wait(rng.choice((0.001, 1.0, 10.0)))
 
@@ -193,7 +193,7 @@ class Holders:
                 Key(f"ttl/{number}").value != "" for number in range(20)
             ]  # (They are locked meanwhile.)
             puts = [Put(key, self._value(ttl=ttl), ttl=ttl) for key in (first, second)]
-            await kv.txn().if_(*others).then(*puts).run(timeout=1)
+            await kv.txn().if_(*others).then(*puts).commit(timeout=1)
 
     # ---- the checks -------------------------------------------------------------------------------------------------
 
@@ -201,16 +201,16 @@ class Holders:
         world = self._world
         world.counts["locks acquired"] += 1
         sure = [
-            other.token
+            other.fencing_token
             for other, (of, group) in self._inside.items()
             if of == name and _is_sure(other, group)
         ]
-        if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
-            world.violate(TWO_HOLDERS, f"{name}: {lock.token} beside {sure}")
+        if len(sure) >= LIMITS[name] or lock.is_owner().key in self._thrown_out:
+            world.violate(TWO_HOLDERS, f"{name}: {lock.fencing_token} beside {sure}")
         if name == "mutex":
-            if lock.token <= self.fencing_token:
-                world.violate("fencing tokens grow", f"{lock.token} after {self.fencing_token}")
-            self.fencing_token = lock.token
+            if lock.fencing_token <= self.fencing_token:
+                world.violate("fencing tokens grow", f"{lock.fencing_token} after {self.fencing_token}")
+            self.fencing_token = lock.fencing_token
         self._inside[lock] = name, current_group()
 
     def _on_written(self, written: Written, cause: int) -> None:
@@ -238,7 +238,7 @@ class Holders:
             return self._world.loop.now < self._not_before.get(value, 1e9)
         holder, group = self._leases[value]
         # A waiter may have had earlier tickets with the same value. It relies only on the one with which it holds the lock.
-        return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.held().key == key)
+        return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.is_owner().key == key)
 
     def _watch_age(self, replica: Replica) -> None:
         read = replica.lease_clock.read

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncTransaction, errors
+from kvclient import AsyncOptimisticTransaction, errors
 from kvnode.errors import KvnodeError
 from tests.sim.faults import Faults
 from tests.sim.history import Kind, Operation, Outcome
@@ -251,7 +251,7 @@ def _got(value: Any) -> kv_pb2.GetResponse:
 
 # ---- transactions -------------------------------------------------------------------------------------------------------
 
-Writes = Callable[[AsyncTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
+Writes = Callable[[AsyncOptimisticTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
 
 
 class SdkRecordedClient(SdkClient, RecordedClient):
@@ -279,7 +279,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _count(self, counters: Counters) -> None:
         """Both counters, by one more."""
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes]:
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes]:
             first, *others = [_number(await t.get(key)) for key in counters.keys]
             del others  # They are compared when it commits.
             return {key: self.value(first + 1) for key in counters.keys}
@@ -291,7 +291,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         giver, taker = self.rng.sample(bank.keys, 2)
         amounts: list[int] = []
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes] | None:
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes] | None:
             has = _number(await t.get(giver))
             taken = _number(await t.get(taker))
             if has <= 0:
@@ -308,9 +308,9 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _in_transaction(self, writes: Writes, note: Callable[[Transaction, bytes], None]) -> None:
         """Runs `writes` until it commits; `note` learns of every attempt that comes so far as to have something to write."""
         timeout = self.rng.choice((0.5, 2.0, 5.0))
-        attempts: list[tuple[Transaction, AsyncTransaction]] = []
+        attempts: list[tuple[Transaction, AsyncOptimisticTransaction]] = []
 
-        async def body(t: AsyncTransaction) -> None:
+        async def body(t: AsyncOptimisticTransaction) -> None:
             self._lose(attempts)
             wanted = await writes(t)
             if wanted is None:
@@ -338,7 +338,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         self.transactions.ok(record, reads, revisions)
         self._note(record)
 
-    def _lose(self, attempts: list[tuple[Transaction, AsyncTransaction]]) -> None:
+    def _lose(self, attempts: list[tuple[Transaction, AsyncOptimisticTransaction]]) -> None:
         """The body runs again: the attempt before had a conflict, and nothing of it was written."""
         if attempts and attempts[-1][0].outcome is Outcome.PENDING:
             self.world.counts["SDK transactions run again"] += 1

@@ -116,10 +116,10 @@ class Consumer:
     def _check_told(self, shard: Shard, at: At, change: Change | None) -> None:
         due = [one for one in between(self._world, shard, self.at[shard], at) if self._wants(one)]
         told = []
-        if change is not None and change.place:
+        if change is not None and change.revision:
             told.append(
                 (
-                    change.place,
+                    change.revision,
                     change.kind,
                     change.key,
                     change.value,
@@ -127,9 +127,9 @@ class Consumer:
                 )
             )
             rest = [
-                one for one in between(self._world, shard, at, (change.place, math.inf)) if self._wants(one)
+                one for one in between(self._world, shard, at, (change.revision, math.inf)) if self._wants(one)
             ]
-            self._demand(change.more == bool(rest), "an entry's events come together", change)
+            self._demand(change.txn_continues == bool(rest), "an entry's events come together", change)
         self._demand(
             told == [(one.place, *one[2:6]) for one in due],
             ONCE,
@@ -143,8 +143,8 @@ class Consumer:
             world.counts["watch resyncs"] += 1
             self._views[told.shard] = {key: value for key, value in view.items() if not told.is_gone(key)}
             return
-        world.counts["watch events, tentative" if told.item.tentative else f"watch events, {told.cause}"] += 1
-        if told.item.tentative:
+        world.counts["watch events, tentative" if told.kv.tentative else f"watch events, {told.cause}"] += 1
+        if told.kv.tentative:
             self._demand(
                 told.operation_id not in self._operations,
                 "a tentative write comes once, before its fate",
@@ -199,7 +199,7 @@ class Watchers:
             keys = [f"w{number}{{{tag}}}" for number in rng.sample(range(20), rng.randint(1, 4))]
             writes = [Delete(key) if rng.random() < 0.2 else Put(key, f"w{next(numbers)}") for key in keys]
             with contextlib.suppress(KvError):
-                await client.kv.txn().then(*writes).run(timeout=0.5)
+                await client.kv.txn().then(*writes).commit(timeout=0.5)
             await self._world.sleep(self._world.think_time_factor * rng.expovariate(1 / 0.02))
         await client.kv.close()
 
@@ -245,7 +245,7 @@ class Watchers:
                 client.translated(error, consumer.options)
                 continue
             is_done = await self._consume(client, consumer, watch)
-            token = watch.token
+            token = watch.resume_token
         await client.kv.close()
 
     async def _consume(self, client: SdkClient, consumer: Consumer, watch: AsyncWatch) -> bool:
@@ -254,20 +254,20 @@ class Watchers:
         loop = self._world.loop
         until = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf))
         naps = rng.choice((0.0, 0.0, 0.01, 0.1))
-        consumer.on_step(None, watch.token)
+        consumer.on_step(None, watch.resume_token)
         while (
             self._goal is None
             or consumer.syncing
             or any(at < (self._goal.get(s, 0), math.inf) for s, at in consumer.at.items())
         ):
             change = await watch.next(timeout=0.3)
-            consumer.on_step(change, watch.token)
+            consumer.on_step(change, watch.resume_token)
             if self._goal is not None:
                 continue
-            if isinstance(change, Change) and change.place and change.kind == "put" and rng.random() < 0.02:
-                await self._read_behind(client, change, watch.token)
+            if isinstance(change, Change) and change.revision and change.kind == "put" and rng.random() < 0.02:
+                await self._read_behind(client, change, watch.resume_token)
             if loop.now > until or (
-                isinstance(change, Change) and change.more and until < math.inf and rng.random() < 0.1
+                isinstance(change, Change) and change.txn_continues and until < math.inf and rng.random() < 0.1
             ):
                 return False
             if rng.random() < naps:
@@ -279,7 +279,7 @@ class Watchers:
             read = await client.kv.session(token).get_result(change.key, timeout=0.5)
         except KvError:
             return
-        if read.served.revision < change.place:
+        if read.served.revision < change.revision:
             self._world.violate("a read with an event's token is not older", f"{read} behind {change}")
 
     async def _mirror(self, client: SdkClient) -> None:

@@ -23,21 +23,21 @@ async def test_outcome_nobody_sets_it_the_wait_ends_at_its_deadline(
 ) -> None:
     """With a timer of its own and with a shared one: not before the deadline, and hardly after it."""
     monkeypatch.setattr(backend, "SHORT_S", 1.0 if is_short else 0.0)
-    alarm = backend.Alarm()
+    alarm = backend.TimerWheel()
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(backend, "time", SimpleNamespace(monotonic=loop.time))
     deadline = loop.time() + 0.03
-    await asyncio.gather(*(backend.Outcome(alarm).wait(deadline) for _ in range(3)))
+    await asyncio.gather(*(backend.Future(alarm).wait(deadline) for _ in range(3)))
     assert deadline - 0.002 < loop.time() < deadline + 0.011
     assert alarm._slots == {}
 
 
 async def test_outcome_set_or_cancelled_leaves_nothing_with_the_alarm() -> None:
     """Millions of operations that are answered in time must not pile up until their deadlines."""
-    alarm = backend.Alarm()
+    alarm = backend.TimerWheel()
     deadline = time.monotonic() + 60
-    answered = backend.Outcome(alarm)
-    left = backend.Outcome(alarm)
+    answered = backend.Future(alarm)
+    left = backend.Future(alarm)
     waiting = [asyncio.ensure_future(one.wait(deadline)) for one in (answered, left)]
     await asyncio.sleep(0)
     assert [len(slot) for slot in alarm._slots.values()] == [2]
@@ -50,14 +50,14 @@ async def test_outcome_set_or_cancelled_leaves_nothing_with_the_alarm() -> None:
 
 async def test_gate_full_lets_in_whoever_waited_first_or_nobody_after_the_deadline() -> None:
     """Places are given back to those who wait; a deadline ends the wait; cancelling one who waits loses no place."""
-    gate = backend.Gate(1)
-    assert await gate.enter(time.monotonic() + 60)
-    assert await gate.enter(time.monotonic() + 0.005) is False
-    victim = asyncio.ensure_future(gate.enter(time.monotonic() + 60))
-    waiting = asyncio.ensure_future(gate.enter(time.monotonic() + 60))
+    gate = backend.Semaphore(1)
+    assert await gate.acquire(time.monotonic() + 60)
+    assert await gate.acquire(time.monotonic() + 0.005) is False
+    victim = asyncio.ensure_future(gate.acquire(time.monotonic() + 60))
+    waiting = asyncio.ensure_future(gate.acquire(time.monotonic() + 60))
     await asyncio.sleep(0)
     victim.cancel()
-    gate.leave()
+    gate.release()
     assert await waiting is True
 
 

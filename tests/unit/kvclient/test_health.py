@@ -39,7 +39,7 @@ def test_nearest_failed_node_gets_nothing_until_it_says_that_it_is_back() -> Non
     assert health.take_due(0.2, 1.0) == ("a",)
     assert {health.nearest(("a", "b"), 1.1) for _ in range(200)} == {"b"}
     assert health.take_due(1.1, 1.0) == ()
-    health.of("a").on_alive()
+    health.of("a").on_probe_succeeded()
     assert "a" in {health.nearest(("a", "b"), 0.2) for _ in range(200)}
 
 
@@ -51,14 +51,14 @@ def test_on_failure_many_at_once_count_as_one_then_the_back_off_doubles_to_two_s
         health.on_failure("a", 0.0)
     assert health.of("a").failures == 1
     for _ in range(6):
-        health.on_silence("a", 0.0)
+        health.on_probe_failed("a", 0.0)
     for _ in range(6):
-        health.of("a").on_alive()
+        health.of("a").on_probe_succeeded()
         health.on_failure("a", 0.0)
-    assert 1.5 <= health.of("a").ask_at <= 2.5
-    health.of("a").on_answer()
+    assert 1.5 <= health.of("a").probe_at <= 2.5
+    health.of("a").on_response()
     health.on_failure("a", 0.0)
-    assert health.of("a").ask_at < 0.2
+    assert health.of("a").probe_at < 0.2
 
 
 def test_nearest_none_usable_leaves_the_one_that_is_due_first() -> None:
@@ -67,6 +67,6 @@ def test_nearest_none_usable_leaves_the_one_that_is_due_first() -> None:
     health.on_failure("b", 0.0)
     health.on_failure("a", 1.0)
     assert health.nearest(("a", "b"), 1.0) is None
-    assert health.least_hopeless(("a", "b")) == "b"
-    assert health.least_hopeless(("a", "b"), "b") == "a"
-    assert health.least_hopeless(("a",), "a") == "a"
+    assert health.next_to_probe(("a", "b")) == "b"
+    assert health.next_to_probe(("a", "b"), "b") == "a"
+    assert health.next_to_probe(("a",), "a") == "a"

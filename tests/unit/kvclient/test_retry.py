@@ -7,7 +7,7 @@ import random
 import pytest
 
 from kvclient import errors
-from kvclient._retry import attempt_share, final_error, may_retry, pause_before
+from kvclient._retry import attempt_share, final_error, may_retry, backoff_after
 from kvclient._status import CONNECT_FAILED, CONNECTION_LOST, unknown
 
 LOST = errors.Unavailable("gone", reason=CONNECTION_LOST)
@@ -30,12 +30,12 @@ TABLE = [
     (unknown(errors.ClientClosed("x", reason="CANCELLED")), True, False),
     (errors.CompareFailed("x"), False, False),
     (errors.Conflict("x"), False, False),
-    (errors.SessionExpired("x"), False, False),
-    (errors.SessionLost("x"), False, False),
+    (errors.RequestIdExpired("x"), False, False),
+    (errors.SessionInvalid("x"), False, False),
     (errors.KvError("x", reason="CHANGE_REFUSED", definite=True), False, False),
     (errors.NoSpace("x"), False, False),
     (errors.InvalidArgument("x"), False, False),
-    (errors.Corrupt("x"), False, False),
+    (errors.DataLoss("x"), False, False),
     (errors.WrongCluster("x"), False, False),
     (errors.Unsupported("x"), False, False),
     (errors.ClientClosed("x", definite=True), False, False),
@@ -79,7 +79,7 @@ def test_final_error_attempt_in_doubt_only_what_the_server_decided_is_definite(e
 def test_final_error_last_attempt_never_left_tells_the_one_before() -> None:
     """What kept the operation from succeeding says more than that the time is over, also when it leaves a doubt."""
     before = errors.NoLeader("x")
-    late = errors.NotSentInTime("y")
+    late = errors.QueueTimeout("y")
     assert final_error(late, before, in_doubt=False) is before
     told = final_error(late, before, in_doubt=True)
     assert isinstance(told, errors.OutcomeUnknown)
@@ -91,13 +91,13 @@ def test_pause_before_each_attempt_grows_with_jitter_and_is_bounded() -> None:
     rng = random.Random(1)
     for attempt in range(2, 40):
         longest = min(1.0, 0.02 * 2 ** (attempt - 1))
-        pauses = [pause_before(errors.NoLeader("x"), attempt, rng) for _ in range(50)]
+        pauses = [backoff_after(errors.NoLeader("x"), attempt, rng) for _ in range(50)]
         assert longest / 2 <= min(pauses) < max(pauses) <= longest
 
 
 def test_pause_before_server_asks_for_more_is_obeyed() -> None:
     """RetryInfo is a lower bound."""
-    assert pause_before(errors.Overloaded("x", retry_after=3.0), 1, random.Random(1)) >= 3.0
+    assert backoff_after(errors.Overloaded("x", retry_after=3.0), 1, random.Random(1)) >= 3.0
 
 
 def test_pause_before_first_redirect_is_none() -> None:
@@ -108,8 +108,8 @@ def test_pause_before_first_redirect_is_none() -> None:
         errors.Unavailable("x", reason=CONNECT_FAILED),
         unknown(LOST),
     ):
-        assert pause_before(error, 1, random.Random(1)) == 0.0
-        assert pause_before(error, 2, random.Random(1)) > 0.0
+        assert backoff_after(error, 1, random.Random(1)) == 0.0
+        assert backoff_after(error, 2, random.Random(1)) > 0.0
 
 
 def test_attempt_share_repeatable_keeps_time_for_another_node_other_writes_take_all() -> None:

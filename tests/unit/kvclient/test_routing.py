@@ -39,7 +39,7 @@ def router() -> Router:
     made = Router(("h:1", "h:9"), Unadventurous())
     made.load(topology(), 0.0)
     for number in range(1, 5):
-        made.health.of(f"h:{number}").on_answer()
+        made.health.of(f"h:{number}").on_response()
     return made
 
 
@@ -64,7 +64,7 @@ def test_node_for_leader_failed_takes_another_replica_then_the_leader_again(rout
     assert router.node_for(STRONG, 0.01) in ("h:2", "h:3")
     assert router.node_for(STRONG, 5.0) in ("h:2", "h:3")
     assert router.health.take_due(5.0, 1.0) == ("h:1",)
-    router.health.of("h:1").on_alive()
+    router.health.of("h:1").on_probe_succeeded()
     assert router.node_for(STRONG, 5.0) == "h:1"
 
 
@@ -74,7 +74,7 @@ def test_node_for_addresses_only_heard_of_take_nothing_before_they_answered() ->
     router.load(topology(), 0.0)
     assert router.node_for(STRONG, 0.0) == router.node_for(EVENTUAL, 0.0) == "tunnel:1"
     assert set(router.health.take_due(0.0, 1.0)) == {"h:1", "h:2", "h:3", "h:4"}
-    router.health.of("h:1").on_alive()
+    router.health.of("h:1").on_probe_succeeded()
     assert router.node_for(STRONG, 0.0) == "h:1"
     for number in (1, 2, 3):
         router.health.on_failure(f"h:{number}", 0.0)

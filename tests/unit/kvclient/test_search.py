@@ -62,5 +62,5 @@ def test_failure_that_will_not_change_ends_the_search() -> None:
     """What is no kvnode will not become one."""
     search = SeedDiscovery(("a", "b"), 2.0)
     search.on_failure("a", errors.Unsupported("no such method", code=grpc.StatusCode.UNIMPLEMENTED), 0.0)
-    assert isinstance(search.refusal, errors.Unsupported)
+    assert isinstance(search.permanent_error, errors.Unsupported)
     assert isinstance(search.failure(), errors.Unsupported)

@@ -13,7 +13,7 @@ def test_session_token_one_after_the_other_sends_the_latest_as_it_is() -> None:
     """Sequential callers never see the joining of tokens; an answer without a token changes nothing."""
     token = SessionToken()
     for received in (b"t1", b"t2", b"", b"t2"):
-        token.on_answer(token.parts(), [received])
+        token.on_response(token.parts(), [received])
     assert token.current() == b"t2"
 
 
@@ -21,10 +21,10 @@ def test_session_token_overlapping_answers_are_all_kept() -> None:
     """Two operations that overlapped leave two tokens; the next one carries both and its answer replaces both."""
     token = SessionToken(b"t0")
     sent = token.parts()
-    token.on_answer(sent, [b"a"])
-    token.on_answer(sent, [b"b"])
+    token.on_response(sent, [b"a"])
+    token.on_response(sent, [b"b"])
     assert token.current() == b"ab"
-    token.on_answer(token.parts(), [b"c"])
+    token.on_response(token.parts(), [b"c"])
     assert token.current() == b"c"
 
 
@@ -41,7 +41,7 @@ def test_session_token_any_overlap_covers_every_answer(steps: list[tuple[bool, i
         sent, shard, index = under_way.pop(index % len(under_way))
         merged, _ = parse_token(b"".join(sent))
         merged[shard] = max(index, merged.get(shard, 0))
-        token.on_answer(sent, [make_token(merged, [])])
+        token.on_response(sent, [make_token(merged, [])])
         seen[shard] = max(index, seen.get(shard, 0))
     covered, _ = parse_token(token.current())
     assert covered == seen

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import Consistency, OperationState, Role, SupersededReason, TxnResult
-from kvclient.types import operation_result_from
+from kvclient import Consistency, WriteState, ReplicaRole, SupersededReason, TxnResult
+from kvclient.types import write_status_from
 
 
-@pytest.mark.parametrize("kind", [Consistency, OperationState, Role, SupersededReason])
+@pytest.mark.parametrize("kind", [Consistency, WriteState, ReplicaRole, SupersededReason])
 def test_enumeration_members_print_their_names(
-    kind: type[Consistency | OperationState | Role | SupersededReason],
+    kind: type[Consistency | WriteState | ReplicaRole | SupersededReason],
 ) -> None:
     """Text shows the name, however it is made; the number of the protocol is still there."""
     for member in kind:
@@ -28,5 +28,5 @@ def test_txn_result_as_a_truth_value_is_whether_it_succeeded() -> None:
 
 def test_operation_result_is_false_if_the_write_was_superseded_or_is_unknown() -> None:
     """A pending write is true, like the result of the eventual write itself."""
-    answers = [operation_result_from(kv_pb2.OperationResponse(state=int(state))) for state in OperationState]
+    answers = [write_status_from(kv_pb2.OperationResponse(state=int(state))) for state in WriteState]
     assert [answer.state.name for answer in answers if answer] == ["PENDING", "APPLIED", "SETTLED"]

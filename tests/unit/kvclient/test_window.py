@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
 from kvclient._concurrency_limit import (
-    ASIDE_MAX,
+    BACKING_OFF_MAX,
     RECLAIM_S,
-    UNDER_WAY_AT_FIRST,
-    UNDER_WAY_MAX,
-    UNDER_WAY_MIN,
+    LIMIT_INITIAL,
+    LIMIT_MAX,
+    LIMIT_MIN,
     AdaptiveLimit,
     Permit,
 )
-from kvclient._requests import get_in_turn_call, put_call, txn_call
+from kvclient._requests import reserved_get_call, put_call, txn_call
 from kvclient._retry import attempt_share
 from kvclient.expressions import Put
 from kvclient.types import Consistency
@@ -46,14 +46,14 @@ def leave(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
 
 def step_aside(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
     """Whose turn it is once `one` is tried again."""
-    window.step_aside(one)
+    window.release_during_backoff(one)
     return window.admit(now)
 
 
 def full_window() -> tuple[AdaptiveLimit, Permit]:
     """One in which there is no room, and the turn that fills it."""
     window = AdaptiveLimit(5.0)
-    filling = turn(UNDER_WAY_MAX)
+    filling = turn(LIMIT_MAX)
     assert enter(window, filling, 0.0) == [filling]
     return window, filling
 
@@ -61,7 +61,7 @@ def full_window() -> tuple[AdaptiveLimit, Permit]:
 def test_window_full_the_next_ones_wait_and_go_in_order() -> None:
     """Nobody is refused, and nobody overtakes: not even one that would fit before a large batch."""
     window, filling = full_window()
-    batch = turn(UNDER_WAY_MAX)
+    batch = turn(LIMIT_MAX)
     single = turn()
     assert enter(window, batch, 1.0) == [] == enter(window, single, 1.0)
     assert leave(window, filling, 2.0) == [batch]
@@ -72,13 +72,13 @@ def test_window_what_a_transaction_goes_on_with_comes_first_and_its_line_is_no_l
     """Others wait for its keys. Its reads in a node's line would fill the window, and its commit would never come."""
     window, filling = full_window()
     turns = [kv_pb2.Turn(transaction=bytes(16), wait=wait) for wait in (True, False)]
-    in_line, first = (Permit([get_in_turn_call(b"k", each)], math.inf) for each in turns)
+    in_line, first = (Permit([reserved_get_call(b"k", each)], math.inf) for each in turns)
     commit = Permit([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf)
     other = turn()
     for one in (other, first, commit):
         assert enter(window, one, 1.0) == []
     assert enter(window, in_line, 1.0) == [in_line]
-    assert (window.under_way, leave(window, filling, 2.0)) == (UNDER_WAY_MAX, [commit, other, first])
+    assert (window.in_flight, leave(window, filling, 2.0)) == (LIMIT_MAX, [commit, other, first])
 
 
 def test_window_time_out_of_the_client_begins_with_the_turn_a_callers_own_at_once() -> None:
@@ -101,7 +101,7 @@ def test_window_who_gave_up_while_waiting_is_passed_over() -> None:
     enter(window, next_one, 0.0)
     assert leave(window, left, 1.0) == [] == leave(window, left, 1.0)
     assert leave(window, filling, 1.0) == [next_one]
-    assert window.under_way == 1
+    assert window.in_flight == 1
 
 
 def test_window_overloaded_node_halves_it_once_for_all_that_was_sent_before() -> None:
@@ -109,19 +109,19 @@ def test_window_overloaded_node_halves_it_once_for_all_that_was_sent_before() ->
     window = AdaptiveLimit(5.0)
     for _ in range(1_000):
         window.on_overload(1.0, 2.0)
-    assert window.limit == UNDER_WAY_AT_FIRST // 2
+    assert window.limit == LIMIT_INITIAL // 2
     for sent in range(3, 20):
         window.on_overload(sent, sent + 0.5)
-    assert window.limit == UNDER_WAY_MIN
+    assert window.limit == LIMIT_MIN
 
 
 def test_window_quick_answers_raise_it_only_while_it_is_used() -> None:
     """That one operation at a time goes well says nothing about a thousand."""
     window = AdaptiveLimit(5.0)
-    for size, limit in ((1, UNDER_WAY_AT_FIRST), (UNDER_WAY_MAX, UNDER_WAY_MAX)):
+    for size, limit in ((1, LIMIT_INITIAL), (LIMIT_MAX, LIMIT_MAX)):
         enter(window, one := turn(size), 0.0)
-        for _ in range(2 * UNDER_WAY_MAX):
-            window.on_answer(0.0, 0.01)
+        for _ in range(2 * LIMIT_MAX):
+            window.on_success(0.0, 0.01)
         leave(window, one, 0.01)
         assert window.limit == limit
 
@@ -139,20 +139,20 @@ def test_window_cluster_of_any_speed_answers_ten_thousand_at_once_in_their_first
         one, sent = under_way.popleft()
         now += 1 / rate
         longest_s = max(longest_s, now - sent)
-        window.on_answer(sent, now)
+        window.on_success(sent, now)
         under_way.extend((following, now) for following in leave(window, one, now))
     assert longest_s < 5.0 * attempt_share(1, is_repeatable=True)
-    assert (window.limit == UNDER_WAY_MAX) == (rate >= 2_000)
+    assert (window.limit == LIMIT_MAX) == (rate >= 2_000)
 
 
 def test_window_what_is_tried_again_steps_aside_for_others_up_to_a_bound() -> None:
     """A shard without a leader does not hold up the others, and does not draw in all that waits either."""
     window = AdaptiveLimit(5.0)
-    for _ in range(ASIDE_MAX // UNDER_WAY_MAX):
-        failing = turn(UNDER_WAY_MAX)
+    for _ in range(BACKING_OFF_MAX // LIMIT_MAX):
+        failing = turn(LIMIT_MAX)
         assert enter(window, failing, 0.0) == [failing]
         assert step_aside(window, failing, 0.0) == [] == step_aside(window, failing, 0.0)
-    last = turn(UNDER_WAY_MAX)
+    last = turn(LIMIT_MAX)
     other = turn()
     assert enter(window, last, 0.0) == [last]
     assert enter(window, other, 0.0) == []
@@ -168,13 +168,13 @@ def test_window_caller_interrupted_under_way_costs_no_place_for_ever() -> None:
     second = turn()
     assert enter(window, first, filling.deadline + RECLAIM_S) == []
     assert enter(window, second, filling.deadline + RECLAIM_S + 0.1) == [first, second]
-    assert window.under_way == 2
+    assert window.in_flight == 2
 
 
 @given(
     st.lists(
         st.one_of(
-            st.tuples(st.just("enter"), st.sampled_from([1, 1, 100, 700, UNDER_WAY_MAX, 3 * UNDER_WAY_MAX])),
+            st.tuples(st.just("enter"), st.sampled_from([1, 1, 100, 700, LIMIT_MAX, 3 * LIMIT_MAX])),
             st.tuples(st.sampled_from(["leave", "aside"]), st.integers(0, 50)),
             st.tuples(st.just("overload"), st.just(0)),
         ),
@@ -189,7 +189,7 @@ def test_window_any_history_keeps_order_and_bound_and_never_stands_still(
     turns = list[Permit]()
     came = list[Permit]()
     for now, (step, number) in enumerate(steps):
-        before = window.under_way
+        before = window.in_flight
         admitted = list[Permit]()
         if step == "enter":
             turns.append(turn(number))
@@ -199,9 +199,9 @@ def test_window_any_history_keeps_order_and_bound_and_never_stands_still(
         elif number < len(turns):
             admitted = (leave if step == "leave" else step_aside)(window, turns[number], now)
         came += admitted
-        assert window.under_way <= max(window.limit, before, len(admitted[0].calls) if admitted else 0)
-        assert window.under_way or all(one in came or one.is_over for one in turns)
+        assert window.in_flight <= max(window.limit, before, len(admitted[0].calls) if admitted else 0)
+        assert window.in_flight or all(one in came or one.is_done for one in turns)
     assert came == [one for one in turns if one in came]
     for one in turns:
         came += leave(window, one, len(steps))
-    assert (window.under_way, window.aside) == (0, 0)
+    assert (window.in_flight, window.backing_off) == (0, 0)

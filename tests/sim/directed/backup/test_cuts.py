@@ -68,7 +68,7 @@ async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revis
     async def write() -> None:
         for number in range(30):
             rest = (Delete(c), Put(d, "x")) if number % 2 else (Put(c, "x"), Delete(d))
-            await kv.txn().then(Increment(a), Increment(b), *rest).run()
+            await kv.txn().then(Increment(a), Increment(b), *rest).commit()
             states.append(
                 {one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="k")}
             )

@@ -63,7 +63,7 @@ async def test_write_that_meets_a_damaged_row_takes_effect_once_everywhere(
     """While more writes follow."""
     await damage(cluster, kv, name)
     for _ in range(20):
-        await kv.txn().then(Increment("a"), Increment("b")).run()
+        await kv.txn().then(Increment("a"), Increment("b")).commit()
         await asyncio.sleep(0.02)
     await await_repair(cluster, b"21", name)
 
@@ -95,7 +95,7 @@ async def test_only_copy_with_a_damaged_row_serves_all_other_keys(
     """A write of that key is refused before it gets into the log."""
     await damage(cluster, kv, "n1")
     for ask in (lambda: kv.put("b", "2"), lambda: kv.get("b"), lambda: kv.increment("b")):
-        with pytest.raises(errors.Corrupt):
+        with pytest.raises(errors.DataLoss):
             await ask()
     assert (await kv.increment("a")).value == 2
     assert cluster.node("n1").repairs.damaged == [0]

@@ -49,7 +49,7 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
         for key, session in sessions.items():
             await session.put(key, "lost")
         async with kv.watch(prefix="key/") as watch:
-            return backup, {key: session.token for key, session in sessions.items()}, watch.token
+            return backup, {key: session.token for key, session in sessions.items()}, watch.resume_token
 
     backup, session_tokens, watch_token = in_cluster(before, shards=old_shards)
     if is_older:
@@ -66,7 +66,7 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
                     kv.session(token).put(key, "new"),
                     kv.session(token).watch(key).open(),
                 ):
-                    with pytest.raises(errors.SessionLost):
+                    with pytest.raises(errors.SessionInvalid):
                         await attempt
             async with kv.watch(prefix="key/", resume=watch_token) as watch:
                 told = [await watch.next(5) for _ in range(len(KEYS) + new_shards)]
@@ -91,9 +91,9 @@ def test_operation_id_of_a_lost_write_does_not_name_a_new_one() -> None:
         async with await cluster.client() as kv, kv.watch("other") as watch:
             new = await kv.put("other", "new", consistency="eventual")
             assert (await watch.next(5)).operation_id == new.operation_id
-            assert (await kv.operation(new.operation_id)).key == b"other"
-            with pytest.raises(errors.SessionLost, match="before a restore"):
-                await kv.operation(lost.operation_id)
+            assert (await kv.write_status(new.operation_id)).key == b"other"
+            with pytest.raises(errors.SessionInvalid, match="before a restore"):
+                await kv.write_status(lost.operation_id)
 
     in_restored_cluster(backup, after)
 
@@ -118,9 +118,9 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
                 *(lease for chunk in backup.chunks for lease in chunk.leases),
             }
             assert not await kv.lock("nightly").acquire(timeout=1)
-            await kv.revoke(ticket.lease)
+            await kv.revoke_lease(ticket.lease)
             async with kv.lock("nightly", timeout=1) as lock:
-                assert lock.token > ticket.revision
+                assert lock.fencing_token > ticket.revision
             await asyncio.sleep(20)
             assert await kv.count(prefix="key/") == len(KEYS)
             await asyncio.sleep(15)

@@ -50,7 +50,7 @@ async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """Every pair of lengths of the two logs, and a shard that is lost altogether."""
-    await kv.txn().then(*(Put(key, "v") for key in KEYS)).run()
+    await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
     await asyncio.sleep(2)
     left = remains(cluster, "n2")
     seen = set()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, AsyncTransaction, Increment, Put, errors
+from kvclient import AsyncClient, AsyncOptimisticTransaction, Increment, Put, errors
 from kvnode import cluster_version
 from kvnode.api.validation import lease as validation_lease
 from kvnode.errors import Unsupported
@@ -56,9 +56,9 @@ def writes_of(kv: AsyncClient) -> dict[str, Write]:
         ),
         "plain put_many": lambda key, **options: kv.put_many({key: "2"}, **options),
         "plain batch put": lambda key, **options: kv.batch().put(key, "2", **options).get("other/0").run(),
-        "plain Put": lambda key, **options: kv.txn().then(Put(key, "2", **options)).run(),
+        "plain Put": lambda key, **options: kv.txn().then(Put(key, "2", **options)).commit(),
         "plain Put, two phases": lambda key, **options: (
-            kv.txn().then(Put(key, "2", **options), *OTHER_SHARDS).run()
+            kv.txn().then(Put(key, "2", **options), *OTHER_SHARDS).commit()
         ),
         "plain t.put": blind_put,
         "compare_and_set": compare_and_set,
@@ -68,7 +68,7 @@ def writes_of(kv: AsyncClient) -> dict[str, Write]:
         "increment": kv.increment,
         "eventual increment": lambda key, **options: kv.increment(key, consistency="eventual", **options),
         "batch increment": lambda key, **options: kv.batch().increment(key, **options).run(),
-        "Increment": lambda key, **options: kv.txn().then(Increment(key, **options), *OTHER_SHARDS).run(),
+        "Increment": lambda key, **options: kv.txn().then(Increment(key, **options), *OTHER_SHARDS).commit(),
         "t.increment": add,
     }
 
@@ -76,7 +76,7 @@ def writes_of(kv: AsyncClient) -> dict[str, Write]:
 async def ttls_of(kv: AsyncClient, keys: Any, consistency: Any = "strong") -> dict[str, int | None]:
     """Return the TTL of each key, rounded to hundreds of seconds."""
     found = await kv.get_many(keys, consistency=consistency)
-    return {key: value.ttl and round(value.ttl, -2) for key, value in found.items()}
+    return {key: value.ttl_remaining and round(value.ttl_remaining, -2) for key, value in found.items()}
 
 
 @pytest.mark.slow
@@ -194,7 +194,7 @@ async def test_transaction_keeps_what_its_own_earlier_write_left(
     keys = ["given", "removed", "deleted", "twice", "replaced", "added"]
     await kv.put_many(dict.fromkeys(keys, "1"), ttl=100)
 
-    async def body(t: AsyncTransaction) -> None:
+    async def body(t: AsyncOptimisticTransaction) -> None:
         t.put("given", "2", ttl=500)
         t.put("removed", "2")
         t.put("replaced", "2", ttl=500)

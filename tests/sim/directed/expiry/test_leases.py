@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, Get, Increment, Key, LeaseEnded, Put, errors
+from kvclient import AsyncClient, Get, Increment, Key, LeaseExpired, Put, errors
 from kvcommon.hashing import shard_of
 from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -32,16 +32,16 @@ async def test_key_with_a_ttl_ends_on_time_however_it_was_written(
         .increment("k6", ttl=2, consistency="eventual")
         .run()
     )
-    await kv.txn().then(Put("k7", json=1, ttl=2), Increment("k8", ttl=2)).run()
+    await kv.txn().then(Put("k7", json=1, ttl=2), Increment("k8", ttl=2)).commit()
     async with kv.transaction() as transaction:
         transaction.put("k9", "v", ttl=2)
     await asyncio.sleep(began + 1.95 - cluster.loop.now)
     read = [
         *[item async for item in kv.range(prefix="k")],
         await kv.get("k1"),
-        *(await kv.txn().then(Get("k7")).run()).results,
+        *(await kv.txn().then(Get("k7")).commit()).results,
     ]
-    assert [0 < one.ttl < 1.2 for one in read] == [True] * 11
+    assert [0 < one.ttl_remaining < 1.2 for one in read] == [True] * 11
     await asyncio.sleep(0.25)
     assert await kv.count(prefix="k") == 0
 
@@ -76,9 +76,9 @@ async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
             sim.start()
             await asyncio.sleep(2)
         lease.check()
-        assert (await kv.count(), [one.ttl async for one in kv.leases()]) == (30, [5, 5, 5])
+        assert (await kv.count(), [one.ttl async for one in kv.list_leases()]) == (30, [5, 5, 5])
     assert await kv.count() == 0
-    with pytest.raises(LeaseEnded):
+    with pytest.raises(LeaseExpired):
         await kv.put("k0", "v", lease=lease)
 
 
@@ -90,7 +90,7 @@ async def test_lease_that_loses_one_part_gives_up_the_others(
     async with kv.lease(30) as lease:
         await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
         part = (await kv.get("k0")).lease
-        assert (await kv.revoke(part), await kv.revoke(part)) == (True, False)
+        assert (await kv.revoke_lease(part), await kv.revoke_lease(part)) == (True, False)
         assert await lease.lost.wait(12)
         await asyncio.sleep(0.1)
         assert await kv.count() == 0
@@ -149,9 +149,9 @@ async def test_cluster_of_the_level_before_proposes_nothing_that_expires(
         kv.put("k", "v", ttl=1, consistency="eventual"),
         kv.put("{k}", "v", sequential=True),
         kv.increment("k", ttl=1),
-        kv.txn().else_(Put("k", "v", ttl=1)).run(),
+        kv.txn().else_(Put("k", "v", ttl=1)).commit(),
         kv.lease().id_for("k"),
-        kv.revoke(1024),
+        kv.revoke_lease(1024),
     ):
         with pytest.raises(errors.Unsupported, match="finish-upgrade"):
             await attempt
@@ -194,7 +194,7 @@ async def test_key_that_transactions_keep_reading_ends_all_the_same(
 
     async def read(number: int) -> None:
         await asyncio.sleep(number * 0.0031)
-        while await kv.txn().if_(Key("k").exists()).then(Put(f"o{number}", "")).run():
+        while await kv.txn().if_(Key("k").exists()).then(Put(f"o{number}", "")).commit():
             assert cluster.loop.now - began < (0.27 if is_revoked else 0.5)
             if number < 4 and cluster.loop.now - began > 0.2:
                 await lease.revoke()

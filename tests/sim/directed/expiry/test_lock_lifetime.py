@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from kvclient import AsyncClient, LockLost, LockTimeout, errors
-from kvclient._async.lock_key import Ticket
+from kvclient._async.lock_key import LockKey
 from kvclient._requests import Call
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -41,7 +41,7 @@ async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(
     """There is no task to cancel, so leaving the block raises."""
     stack = contextlib.AsyncExitStack()
     lock = await asyncio.create_task(stack.enter_async_context(kv.lock("job", ttl=5)))
-    await kv.revoke((await kv.holders("job"))[0].lease)
+    await kv.revoke_lease((await kv.lock_queue("job"))[0].lease)
     assert await lock.lost.wait(5)
     with pytest.raises(LockLost, match="revoked"):
         await stack.aclose()
@@ -54,7 +54,7 @@ async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluste
     other = kv.lock("job")
     assert (await lock.locked(), lock.owned()) == (False, False)
     assert await lock.acquire()
-    first_token = lock.token
+    first_token = lock.fencing_token
     assert (await other.locked(), other.owned(), lock.owned()) == (True, False, True)
     assert [
         await other.acquire(blocking=False),
@@ -65,7 +65,7 @@ async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluste
         await other.release()
     await asyncio.create_task(lock.release())
     assert await lock.acquire(blocking=False)
-    assert lock.token > first_token
+    assert lock.fencing_token > first_token
 
 
 @on_simulated_cluster()
@@ -91,7 +91,7 @@ async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(
     """That is the loop `if not lock.owned(): lock.acquire()`. One release then frees the lock."""
     lock = kv.lock("job", ttl=5)
     await lock.acquire()
-    await kv.revoke((await kv.holders("job"))[0].lease)
+    await kv.revoke_lease((await kv.lock_queue("job"))[0].lease)
     assert await lock.lost.wait(5)
     assert await lock.acquire(blocking=False)
     await lock.release()
@@ -256,7 +256,7 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(
 
     async def wait() -> int:
         async with await cluster.client("other") as other, other.lock("job", ttl=5) as standby:
-            return standby.token
+            return standby.fencing_token
 
     waiting = asyncio.create_task(wait())
     await asyncio.sleep(1)
@@ -268,7 +268,7 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(
     await asyncio.sleep(10)
     assert not waiting.done()
     await first.release()
-    assert await waiting > first.token
+    assert await waiting > first.fencing_token
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(
     assert not waiting.done()
     unblocked.set()
     assert await waiting
-    assert standby.remaining > 4
+    assert standby.ttl_remaining > 4
 
 
 @pytest.mark.slow
@@ -345,16 +345,16 @@ async def test_party_that_was_counted_passes_although_its_ticket_is_lost(
 ) -> None:
     """It learns of the loss before it sees the open gate. The other party does not come again."""
 
-    async def wait_for_loss(ticket: Ticket, *_: bytes) -> None:
+    async def wait_for_loss(ticket: LockKey, *_: bytes) -> None:
         await ticket.lease.lost.wait()
         ticket.check()
 
-    monkeypatch.setattr(Ticket, "wait", wait_for_loss)
+    monkeypatch.setattr(LockKey, "wait", wait_for_loss)
     first = asyncio.create_task(kv.barrier("phase", 2, ttl=5))
     await asyncio.sleep(1)
     await kv.barrier("phase", 2)
     (ticket,) = [item async for item in kv.range(prefix="barrier/{phase}/")]
-    await kv.revoke(ticket.lease)
+    await kv.revoke_lease(ticket.lease)
     await asyncio.wait_for(first, 10)
 
 

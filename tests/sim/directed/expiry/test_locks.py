@@ -32,7 +32,7 @@ async def test_line_is_served_in_order_and_a_release_wakes_few(
     async def work(number: int) -> None:
         nonlocal most
         async with kv.lock("job", limit=limit) as lock:
-            tokens.append(lock.token)
+            tokens.append(lock.fencing_token)
             inside.add(number)
             most = max(most, len(inside))
             await asyncio.sleep(0.2 + len(tokens) * 0.03)
@@ -59,7 +59,7 @@ async def test_holder_that_only_wants_to_be_told_goes_on(cluster: SimulatedClust
     """`check` raises, the block does not."""
     async with kv.lock("job", ttl=5, on_loss="tell") as lock:
         cluster.network.isolate("c")
-        assert (await lock.lost.wait(4), await lock.lost.wait(1), lock.remaining) == (False, True, 0)
+        assert (await lock.lost.wait(4), await lock.lost.wait(1), lock.ttl_remaining) == (False, True, 0)
         with pytest.raises(LockLost):
             lock.check()
 

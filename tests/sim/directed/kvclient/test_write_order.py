@@ -19,7 +19,7 @@ async def test_batch_does_not_send_a_write_behind_one_that_timed_out(
     first, *later = await kv.batch().put("k", "1").put("k", "2").delete("k").run()
     assert isinstance(first, errors.OutcomeUnknown)
     assert [(type(error), error.definite, error.__cause__) for error in later] == [
-        (errors.NotSentInTime, True, first)
+        (errors.QueueTimeout, True, first)
     ] * 2
 
 
@@ -31,7 +31,7 @@ async def test_batch_timeout_covers_all_writes_of_a_key(cluster: SimulatedCluste
         batch.put("k", str(number))
     results = await batch.run(timeout=0.05)
     failed = [isinstance(result, errors.KvError) for result in results]
-    assert (failed[0], failed == sorted(failed), type(results[-1])) == (False, True, errors.NotSentInTime)
+    assert (failed[0], failed == sorted(failed), type(results[-1])) == (False, True, errors.QueueTimeout)
 
 
 @pytest.mark.parametrize("way", ["put_many", "batch"])
@@ -67,5 +67,5 @@ async def test_put_many_item_may_have_a_ttl_of_its_own(cluster: SimulatedCluster
         [("a", "1", 100), ("a", "2", 200), ("b", "1", 100), ("b", "2", None), ("c", "1")], ttl=300
     )
     await kv.put_many([("d", "1"), ("d", "2", 100), ("d", "3", 200), ("d", "4")], keep_ttl=True)
-    found = [(item.text, item.ttl and round(item.ttl, -2)) async for item in kv.range()]
+    found = [(item.text, item.ttl_remaining and round(item.ttl_remaining, -2)) async for item in kv.range()]
     assert found == [("2", 200), ("2", None), ("1", 300), ("4", 100)]

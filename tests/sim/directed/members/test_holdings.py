@@ -161,7 +161,7 @@ async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, k
     node = cluster.node(cluster.leader(0).name)
     keys = spread(b"k", 2, 2)
     async with kv.watch(prefix="k") as changes, kv.lock("job"), kv.lease(20) as lease:
-        await kv.txn().then(*(Put(key, "1", ttl=1) for key in keys)).run()
+        await kv.txn().then(*(Put(key, "1", ttl=1) for key in keys)).commit()
         await kv.put(keys[0], "2", consistency="eventual")
         await kv.put(keys[0], "3", lease=lease)
         await changes.next()

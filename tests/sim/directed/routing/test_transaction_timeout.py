@@ -7,7 +7,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvclient import AsyncClient, AsyncTransaction
+from kvclient import AsyncClient, AsyncOptimisticTransaction
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -18,7 +18,7 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(
     """The attempt after a conflict reads in calls of 4.5 s, and the outage is longer than one of them."""
     attempts = 0
 
-    async def body(transaction: AsyncTransaction) -> None:
+    async def body(transaction: AsyncOptimisticTransaction) -> None:
         nonlocal attempts
         attempts += 1
         await transaction.get("key")
@@ -50,7 +50,7 @@ async def test_attempt_that_writes_nothing_gives_up_its_turn(
     turns = cluster.node("n1").local.turns
     held: list[bool] = []
 
-    async def body(transaction: AsyncTransaction) -> None:
+    async def body(transaction: AsyncOptimisticTransaction) -> None:
         await transaction.get("key")
         held.append(bool(turns._held))
         if len(held) == 1:

@@ -20,7 +20,7 @@ async def test_each_eventual_increment_has_a_revision_of_its_own(
     """A compare-and-set with the revision of an earlier sum therefore fails."""
     async with kv.watch("clicks") as watch:
         await asyncio.gather(*(kv.increment("clicks", consistency="eventual") for _ in range(50)))
-        items = [(await watch.next(5)).item for _ in range(50)]
+        items = [(await watch.next(5)).kv for _ in range(50)]
     assert ([int(item.text) for item in items], len({item.revision for item in items})) == (
         list(range(1, 51)),
         50,

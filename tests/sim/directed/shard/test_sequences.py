@@ -42,7 +42,7 @@ async def test_new_keys_are_newer_than_imported_ones_and_replace_none(
             written.append((await kv.put(PREFIX, "new", sequential=True)).key)
         else:
             written.append(
-                (await kv.txn().then(Put(PREFIX, "new", sequential=True), *others).run()).results[0].key
+                (await kv.txn().then(Put(PREFIX, "new", sequential=True), *others).commit()).results[0].key
             )
     found = [(item.key, item.text) async for item in kv.range(prefix=PREFIX, reverse=True)]
     assert found == [(key, "old") for key in imported] + [(key, "new") for key in written]
@@ -112,10 +112,10 @@ async def test_sequential_put_waits_for_a_lock_on_its_full_name(
     write = (
         kv.put(PREFIX, "v", sequential=True)
         if how == "put"
-        else kv.txn().then(Put(PREFIX, "v", sequential=True)).run()
+        else kv.txn().then(Put(PREFIX, "v", sequential=True)).commit()
     )
     writing = asyncio.ensure_future(write)
     await asyncio.sleep(0.5)
     assert (writing.done(), replica.applied) == (False, applied)
     await writing
-    assert len((await kv.txn().then(Range(prefix=PREFIX)).run()).results[0].items) == 1
+    assert len((await kv.txn().then(Range(prefix=PREFIX)).commit()).results[0].items) == 1

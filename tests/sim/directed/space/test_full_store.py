@@ -12,7 +12,7 @@ from google_crc32c import value as crc32c
 
 from kvapi.v1 import kv_pb2
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest
-from kvclient import AsyncClient, AsyncTransaction
+from kvclient import AsyncClient, AsyncOptimisticTransaction
 from kvclient.errors import NoSpace
 from kvnode.peer.snapshots import ABANDONED_AFTER
 from kvnode.runtime.wal_replay import ALIVE_RECORD
@@ -95,7 +95,7 @@ async def test_full_store_rejects_every_write_that_adds_data(
     await limit(cluster, SMALL)
     keys = await fill(kv)
 
-    async def delete_and_put(txn: AsyncTransaction) -> None:
+    async def delete_and_put(txn: AsyncOptimisticTransaction) -> None:
         for key in keys[:8]:
             txn.delete(key)
         txn.put("new", "1")
@@ -131,7 +131,7 @@ async def test_full_store_keeps_transactions_locks_and_elections_working(
         assert not lock.lost
     assert await kv.count(prefix="") == len(keys)
 
-    async def take(txn: AsyncTransaction) -> None:
+    async def take(txn: AsyncOptimisticTransaction) -> None:
         for key in keys[:8]:
             assert await txn.get(key) == VALUE
             txn.delete(key)

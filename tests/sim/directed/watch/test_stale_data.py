@@ -30,8 +30,8 @@ READS: dict[str, Callable[[AsyncSession], Any]] = {
     "count": lambda session: session.count(prefix="{c}/"),
     "page": lambda session: session.range_page(prefix="{c}/", limit=1),
     "put": lambda session: session.put("{c}/a", "own"),
-    "compare": lambda session: session.txn().if_(Key("{c}/a").exists()).then(Put("other", "")).run(),
-    "txn range": lambda session: session.txn().then(Range(prefix="{c}/")).run(),
+    "compare": lambda session: session.txn().if_(Key("{c}/a").exists()).then(Put("other", "")).commit(),
+    "txn range": lambda session: session.txn().then(Range(prefix="{c}/")).commit(),
     "transaction": lambda session: session.run_in_transaction(lambda t: t.get("{c}/a")),
 }
 
@@ -90,7 +90,7 @@ async def test_session_watch_after_a_transaction_starts_where_it_read(
 
     monkeypatch.setattr(Connection, "run", change_and_repeat)
     session = kv.session()
-    result = await session.txn().then(Put("{t}/first", ""), Get("{t}/n"), Put(written, "")).run()
+    result = await session.txn().then(Put("{t}/first", ""), Get("{t}/n"), Put(written, "")).commit()
     assert (result.results[1], await changes(session, key="{t}/n")) == (None, [(b"{t}/n", "later")])
 
 

@@ -32,10 +32,10 @@ async def missed(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:
     """The token of a watch that has missed a put and a deletion."""
     await kv.put_many({"same": "1", "changed": "1", "gone": "1"})
     async with kv.watch(prefix="") as watch:
-        await kv.txn().then(Put("changed", "2")).run()
+        await kv.txn().then(Put("changed", "2")).commit()
         await kv.delete("gone")
     await asyncio.sleep(0.1)
-    return watch.token
+    return watch.resume_token
 
 
 @pytest.mark.slow
@@ -227,12 +227,12 @@ async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(
 ) -> None:
     """Some shards have answered by then."""
     async with kv.watch(prefix="") as watch:
-        token = kv_pb2.SessionToken.FromString(watch.token)
+        token = kv_pb2.SessionToken.FromString(watch.resume_token)
     token.positions[2].revision += 1_000
     watch = kv.watch(prefix="", resume=token.SerializeToString(), resync=False)
     with pytest.raises(errors.Compacted):
         await watch.open()
-    assert watch.token == token.SerializeToString()
+    assert watch.resume_token == token.SerializeToString()
 
 
 @pytest.mark.parametrize("reachable", ["n1", "n2", "n3"])

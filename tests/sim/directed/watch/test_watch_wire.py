@@ -110,7 +110,7 @@ async def test_watch_leaves_out_one_writer_also_in_transactions(
     await kv.put("0", "mine")
     await begin(other, not_writer=(await call.read()).events[0].writer)
     await other.read()
-    assert (await kv.txn().then(*(Put(str(number), "mine") for number in range(8))).run()).transaction_id
+    assert (await kv.txn().then(*(Put(str(number), "mine") for number in range(8))).commit()).transaction_id
     await asyncio.sleep(1)
     await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"0", value=b"theirs"))
     assert (await other.read()).events[0].item.value == b"theirs"
@@ -207,7 +207,7 @@ async def test_large_entry_is_not_held_against_every_filter_at_once(
         await begin(call, watch=number, not_writer=number, credit=1)
     await kv.put("uses their credit up", "")
     asked = counted(monkeypatch, "has")
-    await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).run()
+    await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).commit()
     assert not asked
 
 
