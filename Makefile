@@ -135,6 +135,7 @@ fmt: setup ## Format the code and sort its imports.
 lint: setup ## Look for mistakes and unformatted code.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/pydoclint --quiet client/kvclient client/kvcommon
 
 type: setup ## Check types, strictly.
 	$(BIN)/mypy

@@ -83,7 +83,7 @@ async def redis_locker(stack: AsyncExitStack) -> Locker:
     stack.callback(server.terminate)
     await server.stdout.readuntil(b"Ready to accept")
     client = await stack.enter_async_context(redis.asyncio.Redis(host="127.0.0.1", port=port))
-    return lambda who: client.lock("job", timeout=15)
+    return lambda who: client.lock("job", wait_timeout=15)
 
 
 async def hand_over(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
@@ -143,7 +143,7 @@ async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
             sent[key := b"late/%d/%d" % (writer, number)] = time.monotonic()
             await asyncio.gather(kv.put(key, "v", ttl=1), asyncio.sleep(0.04))
 
-    async with kv.watch(prefix="late/", only="delete") as ends:
+    async with kv.watch(prefix="late/", kinds="delete") as ends:
         work = asyncio.gather(
             asyncio.to_thread(system.load, PUT_STRONG, 32, 1, 12, 64), *map(write, range(8))
         )

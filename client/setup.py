@@ -1,4 +1,4 @@
-"""Adds the compiled modules to what pyproject.toml says."""
+"""Adds the mypyc-compiled modules to the package that pyproject.toml describes."""
 
 import os
 import sys

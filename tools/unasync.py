@@ -1,10 +1,10 @@
-"""Makes the SDK's client on threads from its client on asyncio.
+"""Generates the SDK's blocking client from its asyncio client.
 
 Usage: python tools/unasync.py [--check]
 
-`client/kvclient/_async/` is the source, `client/kvclient/_sync/` is generated and checked in. The rule is a list of words to
-replace: what really differs between asyncio and threads is behind the names of `kvclient._backend.async_` and
-`kvclient._backend.sync`. `--check` writes nothing and fails if a file differs from what would be written.
+`client/kvclient/_async/` is the source, and `client/kvclient/_sync/` is generated and checked in. The
+generator only replaces words, in docstrings too. All real differences are in `kvclient._backend.async_` and
+`kvclient._backend.sync`. With `--check`, it writes nothing and fails if a generated file is outdated.
 """
 
 from __future__ import annotations
@@ -25,33 +25,34 @@ RULES: tuple[tuple[re.Pattern[str], str], ...] = tuple(
         (r"\basync (def|with|for)\b", r"\1"),
         (r"\bawait ", ""),
         (r"Awaitable\[(list\[[^\]]*\]|\w+)\]", r"\1"),
+        (r"from collections\.abc import Awaitable\n", ""),
         (r"\bAwaitable, ", ""),
         (r"\b__aenter__\b", "__enter__"),
         (r"\b__aiter__\b", "__iter__"),
         (r"\b__aexit__\b", "__exit__"),
         (r"\bAsyncIterator\b", "Iterator"),
-        (r"\bAsync(Batch|Client|Lease|Lock|Mirror|Operations|Session|Transaction|Txn|Watch)\b", r"\1"),
+        (r"\bAsync(?=[A-Z])", ""),
         (r"\bkvclient\._async\b", "kvclient._sync"),
         (r"\b_backend import async_ as\b", "_backend import sync as"),
         (r"for (\w+) in (.+):\n +yield \1\n", r"yield from \2\n"),
         (r"`kvclient\.connect`", "`kvclient.connect_sync`"),
         (
             r"The client on asyncio: .*\.\"\"\"",
-            'The client on threads, generated from the client on asyncio."""',
+            'The blocking client, which is generated from the asyncio client."""',
         ),
     )
 )
 
 
 def convert(text: str) -> str:
-    """The text of the module on threads."""
+    """Convert the source of one module."""
     for pattern, replacement in RULES:
         text = pattern.sub(replacement, text)
     return text
 
 
 def generated() -> dict[Path, str]:
-    """Every file of `_sync/`, with what belongs in it, formatted as the project's configuration says."""
+    """Return the formatted contents of every file of `_sync/`, by path."""
     with tempfile.TemporaryDirectory() as directory:
         drafts = []
         for source in sorted((PACKAGE / "_async").glob("*.py")):
@@ -66,7 +67,7 @@ def generated() -> dict[Path, str]:
 
 
 def main(arguments: list[str]) -> int:
-    """Write, or check; the exit status."""
+    """Write or check the generated files, and return the exit status."""
     if arguments not in ([], ["--check"]):
         print(__doc__, file=sys.stderr)
         return 2
@@ -76,7 +77,7 @@ def main(arguments: list[str]) -> int:
     for path in different:
         name = path.relative_to(PACKAGE.parent)
         if arguments:
-            print(f"{name} is not what tools/unasync.py makes of _async/{path.name}: run it", file=sys.stderr)
+            print(f"{name} is outdated; run tools/unasync.py to regenerate it", file=sys.stderr)
         elif path in files:
             path.parent.mkdir(exist_ok=True)
             path.write_text(files[path], encoding="utf-8")

@@ -86,7 +86,8 @@ def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: 
 
 def version() -> str:
     """The version of both."""
-    return str(_file("kvnode-client")["project"]["version"])
+    source = (ROOT / "client/kvclient/__init__.py").read_text(encoding="utf-8")
+    return re.findall(r'^__version__ = "(.+)"$', source, re.MULTILINE)[0]
 
 
 def requirements(*wanted: str) -> list[str]:

@@ -1,25 +1,24 @@
-"""kvclient: the Python SDK of kvnode.
+"""The Python SDK of kvnode, a replicated key-value store.
 
-    import kvclient
+`connect` returns a client for asyncio and `connect_sync` a client for threads. Both have the same operations.
 
+Example:
     async with kvclient.connect("kv://127.0.0.1:7401,127.0.0.1:7402") as kv:
         await kv.put("greeting", "hello")
-        print((await kv.get("greeting")).text)
 
     with kvclient.connect_sync("kv://127.0.0.1:7401,127.0.0.1:7402") as kv:
         print(kv.get("greeting").text)
-
-Both clients have the same operations; the second is for threads. Owns the public names; imports no server code.
 """
 
 from __future__ import annotations
 
 from opentelemetry.trace import TracerProvider
 
-from kvclient import errors
+from kvclient import errors, hashing
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.client import AsyncClient
-from kvclient._async.lease import AsyncLease
+from kvclient._async.election import AsyncElection
+from kvclient._async.lease import AsyncLease, AsyncLossEvent
 from kvclient._async.lock import AsyncLock
 from kvclient._async.mirror import AsyncMirror
 from kvclient._async.session import AsyncSession
@@ -28,74 +27,112 @@ from kvclient._async.txn import AsyncTxn
 from kvclient._async.watch import AsyncWatch
 from kvclient._sync.batch import Batch
 from kvclient._sync.client import Client
-from kvclient._sync.lease import Lease
+from kvclient._sync.election import Election
+from kvclient._sync.lease import Lease, LossEvent
 from kvclient._sync.lock import Lock
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.session import Session
 from kvclient._sync.transaction import OptimisticTransaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
-from kvclient.changes import ChangeCause, Change, ChangeKind, DeliveryLatency, Resync
+from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency, Resync
 from kvclient.errors import (
+    ClientClosed,
+    Compacted,
     CompareFailed,
     Conflict,
+    DataLoss,
+    DeadlineExceeded,
+    InternalError,
+    InvalidArgument,
+    InvalidJson,
     KvError,
     LeaseExpired,
     LockLost,
     LockTimeout,
+    NoLeader,
+    NoSpace,
+    NotANumber,
+    NotLeader,
     OutcomeUnknown,
+    Overloaded,
+    PermissionDenied,
+    QueueTimeout,
+    RequestIdExpired,
+    SessionInvalid,
+    Unauthenticated,
+    Unavailable,
+    Unsupported,
+    WrongCluster,
+    WrongShard,
 )
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
     DeleteResult,
+    Duration,
     GetResult,
     IncrementResult,
     KeyValue,
     LeaseStatus,
     Location,
-    WriteStatus,
-    WriteState,
     OperationStatistics,
     PutResult,
     RangePage,
     ReplicaRole,
     Served,
     Statistics,
+    StrOrBytes,
     SupersededReason,
+    TxnOpResult,
     TxnResult,
     Value,
+    WriteState,
+    WriteStatus,
 )
 from kvclient.uri import parse_uri
 from kvcommon.credentials import Credentials
 
+__version__ = "0.1.0"
+
 __all__ = [
     "AsyncBatch",
     "AsyncClient",
+    "AsyncElection",
     "AsyncLease",
     "AsyncLock",
+    "AsyncLossEvent",
     "AsyncMirror",
-    "AsyncSession",
     "AsyncOptimisticTransaction",
+    "AsyncSession",
     "AsyncTxn",
     "AsyncWatch",
     "Batch",
-    "ChangeCause",
     "Change",
+    "ChangeCause",
     "ChangeKind",
     "Client",
+    "ClientClosed",
+    "Compacted",
     "Compare",
     "CompareFailed",
     "Conflict",
     "Consistency",
     "Credentials",
-    "DeliveryLatency",
+    "DataLoss",
+    "DeadlineExceeded",
     "Delete",
     "DeleteResult",
+    "DeliveryLatency",
+    "Duration",
+    "Election",
     "Get",
     "GetResult",
     "Increment",
     "IncrementResult",
+    "InternalError",
+    "InvalidArgument",
+    "InvalidJson",
     "Key",
     "KeyValue",
     "KvError",
@@ -106,43 +143,77 @@ __all__ = [
     "Lock",
     "LockLost",
     "LockTimeout",
+    "LossEvent",
     "Mirror",
+    "NoLeader",
+    "NoSpace",
+    "NotANumber",
+    "NotLeader",
     "Operation",
-    "WriteStatus",
-    "WriteState",
     "OperationStatistics",
+    "OptimisticTransaction",
     "OutcomeUnknown",
+    "Overloaded",
+    "PermissionDenied",
     "Put",
     "PutResult",
+    "QueueTimeout",
     "Range",
     "RangePage",
-    "Resync",
     "ReplicaRole",
+    "RequestIdExpired",
+    "Resync",
     "Served",
     "Session",
+    "SessionInvalid",
     "Statistics",
+    "StrOrBytes",
     "SupersededReason",
-    "OptimisticTransaction",
     "Txn",
+    "TxnOpResult",
     "TxnResult",
+    "Unauthenticated",
+    "Unavailable",
+    "Unsupported",
     "Value",
     "Watch",
+    "WriteState",
+    "WriteStatus",
+    "WrongCluster",
+    "WrongShard",
+    "__version__",
     "connect",
     "connect_sync",
     "errors",
+    "hashing",
 ]
 
 
 def connect(
     uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
 ) -> AsyncClient:
-    """A client for asyncio, for one event loop: the one on which it is first used. Make one for each `asyncio.run`.
+    """Create a client for asyncio.
 
-    `uri` is `kv://host:port,host:port?timeout=5&pipeline=2&transport=kvwire`: some of the cluster's nodes, the seconds an
-    operation may take, the calls in flight to one node, and what carries them, "kvwire" or "grpcio". Use it with `async with`,
-    or `await client.close()` in the end. It connects with its first operation. Raises `InvalidArgument` for a wrong address.
+    The client is bound to the event loop on which it is first used, so create one for each `asyncio.run`.
 
-    A cluster with TLS wants `credentials`; or their directory in `uri`, as `credentials=DIR`, or in KVCLIENT_CREDENTIALS.
+    Args:
+        uri: The addresses of one or more nodes, and optional settings: `kv://host:port,host:port?timeout=5`.
+            The setting `timeout` is the default for operations in seconds, `max_inflight` the number of
+            concurrent RPCs per node (default 2), `transport` either "kvwire" (default) or "grpcio", and
+            `credentials` a directory of TLS files.
+        credentials: The certificates and the token for a secure cluster. By default they are read from the
+            directory in `uri`, or else from the one in the environment variable KVCLIENT_CREDENTIALS.
+        tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
+
+    Returns:
+        The client. It connects when it is entered or first used, and must be closed.
+
+    Raises:
+        InvalidArgument: The URI or the credentials are invalid.
+
+    Example:
+        async with kvclient.connect("kv://127.0.0.1:7401") as kv:
+            await kv.put("greeting", "hello")
     """
     return AsyncClient(parse_uri(uri, credentials), tracer_provider)
 
@@ -150,5 +221,25 @@ def connect(
 def connect_sync(
     uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
 ) -> Client:
-    """A client for threads, which may share it; `uri` as for `connect`. Use it with `with`, or call `client.close()`."""
+    """Create a blocking client, which any number of threads may share.
+
+    Args:
+        uri: The addresses of one or more nodes, and optional settings: `kv://host:port,host:port?timeout=5`.
+            The setting `timeout` is the default for operations in seconds, `max_inflight` the number of
+            concurrent RPCs per node (default 2), `transport` either "kvwire" (default) or "grpcio", and
+            `credentials` a directory of TLS files.
+        credentials: The certificates and the token for a secure cluster. By default they are read from the
+            directory in `uri`, or else from the one in the environment variable KVCLIENT_CREDENTIALS.
+        tracer_provider: The OpenTelemetry provider for the client's spans. Defaults to the global one.
+
+    Returns:
+        The client. It connects when it is entered or first used, and must be closed.
+
+    Raises:
+        InvalidArgument: The URI or the credentials are invalid.
+
+    Example:
+        with kvclient.connect_sync("kv://127.0.0.1:7401") as kv:
+            kv.put("greeting", "hello")
+    """
     return Client(parse_uri(uri, credentials), tracer_provider)

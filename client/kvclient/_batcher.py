@@ -1,17 +1,16 @@
-"""Coalescing: the operations of one client that wait for one node leave together.
+"""Combines the operations that wait for the same node into batch RPCs.
 
-Owns one node's queue and its slots. Never sends, never waits, knows neither tasks nor threads: `_async` and `_sync` drive it,
-the latter under a lock.
+This is flat combining (Hendler, Incze, Shavit, Tzafrir: "Flat Combining", SPAA 2010). The first operation is
+sent at once. While `max_inflight` RPCs are in flight, further operations queue, and the caller that frees a
+slot sends all of them as one batch. So a single caller never waits, many callers share the fixed cost of an
+RPC, and no timer is needed. `_concurrency_limit` bounds the queue. This module does no I/O and no locking.
 
-The pattern is combining (Hendler, Incze, Shavit, Tzafrir: "Flat Combining", SPAA 2010): the first operation goes out at once;
-while `pipeline` calls are in flight the next ones queue; whoever frees a slot takes all that wait as one Batch. A single
-caller never waits; many callers share the fixed cost of a call, the more the busier the node is. No timer is involved. How much
-can queue is bounded in front of all lanes (`_window`).
+Invariants:
+- At most `max_inflight` RPCs are in flight, and all slots are taken while an operation is queued.
+- A batch stays within `OPERATIONS_MAX` and `SIZE_BYTES_MAX`.
 
-Invariants: `in_flight` <= `pipeline`; while anything live is queued, all slots are taken; a batch keeps the bounds below.
-
-A caller's thread may be interrupted between any two steps here: signal handlers raise exceptions (time limits, Ctrl-C). So a
-slot belongs to a ticket, by which it can be given back however often, and one whose time is over is taken back (`reclaim`).
+A signal handler may raise an exception between any two steps. A slot therefore belongs to the first call of
+its batch, releasing it is idempotent, and `reclaim` frees the slots whose deadline has passed.
 """
 
 from __future__ import annotations
@@ -24,99 +23,99 @@ from kvclient._requests import GET, Call
 from kvclient.errors import KvError
 
 OPERATIONS_MAX = 1_024
-"""Operations of one Batch: the protocol's limit."""
+"""The protocol's limit on the operations of one batch."""
 SIZE_BYTES_MAX = 3 * 1024 * 1024
-"""Of a Batch, under the protocol's 4 MiB; and what the values that it reads are expected to come to."""
+"""The limit on a batch's request and on its expected response. The protocol allows 4 MiB."""
 
 RECLAIM_S = 1.0
-"""How long after its deadline a call may still be about to end."""
+"""The time after its deadline at which an RPC's slot counts as leaked."""
 
 QUEUED, SENT, DONE, WITHDRAWN = range(4)
 
 
 class QueuedCall:
-    """One operation in a lane, until its answer or its error is here."""
+    """One operation in a `Batcher`, with its state and eventually its response or error."""
 
-    __slots__ = ("call", "error", "queued_at", "future", "response", "state")
+    __slots__ = ("call", "error", "future", "queued_at", "response", "state")
 
-    def __init__(self, call: Call, outcome: Any = None) -> None:
+    def __init__(self, call: Call, future: Any = None) -> None:
         self.call = call
         self.state = QUEUED
         self.queued_at = 0.0
-        """When it was offered to the lane, monotonic seconds; set where it may have to wait."""
-        self.future = outcome
-        """What its caller waits on (`_backend`); None for a caller that sends by itself."""
+        """The monotonic time at which the operation was queued. It is set only if it may have to wait."""
+        self.future = future
+        """The backend future on which the caller waits, or None if the caller sends the RPC itself."""
         self.response: Any = None
         self.error: KvError | None = None
 
 
 class Batcher:
-    """One node's queue and slots."""
+    """The queue and the RPC slots for one node."""
 
-    def __init__(self, pipeline: int) -> None:
-        self._pipeline = pipeline
+    def __init__(self, max_inflight: int) -> None:
+        self._max_inflight = max_inflight
         self._queue: deque[QueuedCall] = deque()
         self._live = 0
         self._value_size_bytes = 16 * 1024.0
-        """What a read value is expected to have: the largest seen, decaying, so that answers stay small too."""
+        """The expected size of a value that is read: a decaying maximum, which keeps responses small."""
         self._slots: dict[QueuedCall, None] = {}
-        """The first ticket of each call under way."""
+        """The first call of each RPC in flight."""
 
     @property
     def in_flight(self) -> int:
-        """Calls under way."""
+        """The number of RPCs in flight."""
         return len(self._slots)
 
     @property
     def queued(self) -> int:
-        """Operations that wait."""
+        """The number of waiting operations."""
         return self._live
 
-    def offer(self, tickets: Sequence[QueuedCall]) -> list[list[QueuedCall]]:
-        """Take operations in; returns the batches that go out now, each in a slot of its own."""
-        self._queue.extend(tickets)
-        self._live += len(tickets)
+    def offer(self, calls: Sequence[QueuedCall]) -> list[list[QueuedCall]]:
+        """Queue operations. Return the batches to send now, each of which has taken a slot."""
+        self._queue.extend(calls)
+        self._live += len(calls)
         return self._fill()
 
     def release(self, first: QueuedCall) -> list[list[QueuedCall]]:
-        """The call whose first ticket this is ended, and its slot is free; returns the batches that go out now."""
+        """Free the slot of the batch that starts with `first`. Return the batches to send now."""
         self._slots.pop(first, None)
-        if first.state == QUEUED:  # (Its caller was interrupted while it was taken in.)
+        if first.state == QUEUED:  # Its caller was interrupted during `offer`.
             self.withdraw(first)
         return self._fill()
 
     def reclaim(self, now: float) -> list[list[QueuedCall]]:
-        """Free the slots whose calls must have ended a second ago, and were not given back; returns as `release`."""
+        """Free the slots that were not released after their deadline. Return the batches to send now."""
         for first in [first for first in self._slots if first.call.attempt_deadline + RECLAIM_S < now]:
             del self._slots[first]
         return self._fill()
 
-    def withdraw(self, ticket: QueuedCall) -> bool:
-        """A caller gives up. True: the operation was not sent and will not be."""
-        if ticket.state != QUEUED:
+    def withdraw(self, queued: QueuedCall) -> bool:
+        """Remove an operation from the queue. Return True if it was not sent and never will be."""
+        if queued.state != QUEUED:
             return False
-        ticket.state = WITHDRAWN
+        queued.state = WITHDRAWN
         self._live -= 1
         if not self._live:
             self._queue.clear()
         return True
 
     def drain(self) -> list[QueuedCall]:
-        """Withdraw all that wait: the lane closes."""
-        waiting = [ticket for ticket in self._queue if ticket.state == QUEUED]
-        for ticket in waiting:
-            ticket.state = WITHDRAWN
+        """Withdraw and return all waiting operations."""
+        waiting = [queued for queued in self._queue if queued.state == QUEUED]
+        for queued in waiting:
+            queued.state = WITHDRAWN
         self._queue.clear()
         self._live = 0
         return waiting
 
     def on_value(self, size_bytes: int) -> None:
-        """A read returned a value of this size."""
+        """Record the size of a value that a get has returned."""
         self._value_size_bytes = max(size_bytes, self._value_size_bytes * 0.98, 256)
 
     def _fill(self) -> list[list[QueuedCall]]:
         batches = []
-        while self._queue and len(self._slots) < self._pipeline:
+        while self._queue and len(self._slots) < self._max_inflight:
             batch = self._next_batch()
             if batch:
                 self._slots[batch[0]] = None
@@ -126,19 +125,19 @@ class Batcher:
         return batches
 
     def _next_batch(self) -> list[QueuedCall]:
-        """The longest run from the queue's head that keeps the bounds; empty only if all that waited were withdrawn."""
+        """Dequeue the largest batch within the limits. It is empty only if all calls were withdrawn."""
         batch: list[QueuedCall] = []
         size = 0
-        answer_size = 0.0
+        response_size = 0.0
         while self._queue and len(batch) < OPERATIONS_MAX:
-            ticket = self._queue[0]
-            if ticket.state == QUEUED:
-                size += ticket.call.size_bytes
-                answer_size += self._value_size_bytes if ticket.call.method is GET else 64
-                if batch and (size > SIZE_BYTES_MAX or answer_size > SIZE_BYTES_MAX):
+            queued = self._queue[0]
+            if queued.state == QUEUED:
+                size += queued.call.size_bytes
+                response_size += self._value_size_bytes if queued.call.method is GET else 64
+                if batch and (size > SIZE_BYTES_MAX or response_size > SIZE_BYTES_MAX):
                     break
-                ticket.state = SENT
+                queued.state = SENT
                 self._live -= 1
-                batch.append(ticket)
+                batch.append(queued)
             self._queue.popleft()
         return batch

@@ -1,20 +1,20 @@
-"""Back-pressure: so many operations of one client are under way at once; the others wait for their turn, in order.
+"""An adaptive limit on the operations that one client has in flight. Further operations wait in order.
 
-Owns the bound, who is under way, and who waits. Never waits itself: `admission` does, on threads under a lock.
+A waiting operation costs the cluster nothing, and its default timeout has not started yet, so an application
+may start any number at once. By Little's law the limit also bounds the latency of admitted operations.
 
-What waits costs the cluster nothing, and the client's time-out does not run yet, so any number may be started at once. By
-Little's law the bound also limits how long those under way take. It follows what the cluster can do, like the congestion window
-of a TCP connection (Jacobson: "Congestion Avoidance and Control", SIGCOMM 1988): it begins small, quick answers raise it while
-it is in use, and a node that has too much to do halves it. So does a slow answer (Brakmo, Peterson: "TCP Vegas", JSAC 1995):
-once attempts run out of time it is too late, since their repetitions are more load still.
+The limit adapts like TCP's congestion window (Jacobson: "Congestion Avoidance and Control", SIGCOMM 1988). It
+starts small, grows with fast responses while it is in use, and halves when a node is overloaded. A slow
+response halves it too (Brakmo, Peterson: "TCP Vegas", JSAC 1995): waiting for timeouts would be too late,
+because their retries add more load.
 
-What failed and is tried again has no part in the load while it pauses. It steps aside, so that a shard without a leader does
-not hold up the others; but not without bound, or all that waits would begin to fail there.
+An operation that is being retried does not count, so that a shard without a leader does not block the others.
+The number of such operations is bounded, or the whole queue would drain into that shard and fail.
 
-What belongs to a transaction that has begun comes first: others wait for its keys. Its reads that stand in a node's line cost
-nothing while they do, and have no part in the load.
+Operations of an open transaction go first, because other transactions wait for its keys. Its reads that wait
+for a reservation cause no load and do not count.
 
-Invariants: nobody else is overtaken; while somebody waits, somebody is under way.
+Invariants: no other operation overtakes an earlier one, and while any operation waits, one is in flight.
 """
 
 from __future__ import annotations
@@ -28,119 +28,127 @@ from kvclient._requests import Call
 from kvclient._routing import STALLED_S_MIN
 
 LIMIT_MAX = 1_024
-"""Batches of some hundred to each node: larger ones are hardly cheaper, and a slow cluster would answer them too late."""
+"""This allows batches of a few hundred per node. Larger ones save little and risk timeouts."""
 LIMIT_INITIAL = 256
 LIMIT_MIN = 64
 SLOW_SHARE = 1 / 8
-"""Of the time-out: an answer that takes longer is slow. A first attempt has a third (`_retry.attempt_share`)."""
+"""A response is slow if it takes more than this share of the timeout. A first attempt gets a third."""
 BACKING_OFF_MAX = 4_096
-"""Operations that are tried again beside those under way: once a leader is there, it does so many within a second or two."""
+"""The limit on uncounted retrying operations. A new leader completes this many within a second or two."""
 RECLAIM_S = 1.0
-"""How long after its deadline an operation may still be about to end."""
+"""The time after its deadline at which a permit counts as leaked."""
 
 
 class Permit:
-    """One operation's, or a batch's: it waits, is under way, and is over."""
+    """The admission of one operation or batch.
 
-    __slots__ = ("calls", "deadline", "is_backing_off", "is_done", "is_admitted", "future", "size")
+    `deadline` is monotonic and includes the wait. If it is infinite, the default timeout starts at admission.
+    """
+
+    __slots__ = ("calls", "deadline", "future", "is_admitted", "is_backing_off", "is_done", "size")
 
     def __init__(self, calls: Sequence[Call], deadline: float) -> None:
-        """`deadline`: the caller's own, waiting included; `math.inf`: the client's time-out begins when the turn has come."""
         self.calls = calls
         self.size = sum(not call.waits_for_reservation for call in calls)
-        """Its part in the load."""
+        """The number of its operations that count against the limit."""
         self.set_deadline(deadline)
         self.is_admitted = False
-        """From its admission on."""
         self.is_backing_off = False
         self.is_done = False
         self.future: Any = None
-        """What its caller waits on (`_backend`), if it has to."""
+        """The backend future on which the caller waits, if it has to."""
 
     def set_deadline(self, deadline: float) -> None:
-        """When its operations must have ended, monotonic seconds."""
+        """Set the monotonic deadline of the permit and of its operations."""
         self.deadline = deadline
         for call in self.calls:
             call.deadline = deadline
 
 
 class AdaptiveLimit:
-    """Of one client, whose operations may take `timeout` seconds from their turn on."""
+    """The limit and the queue of one client. `timeout` is the client's default in seconds. Not thread-safe."""
 
     def __init__(self, timeout: float) -> None:
         self.limit = LIMIT_INITIAL
-        """Operations that may be under way now."""
+        """The number of operations that may currently be in flight."""
         self.in_flight = 0
         self.backing_off = 0
         self._timeout = timeout
         self._slow_s = max(STALLED_S_MIN, timeout * SLOW_SHARE)
-        self._admissions: dict[Permit, None] = {}
-        """Those under way, and aside."""
+        self._permits: dict[Permit, None] = {}
+        """The admitted permits, including those that are backing off."""
         self._waiting: deque[Permit] = deque()
         self._lowered_at = -math.inf
 
     @property
     def waiting(self) -> int:
-        """Admissions that wait, or did until their callers left."""
+        """The number of queued permits, including those whose callers have left."""
         return len(self._waiting)
 
-    def enter(self, admission: Permit, now: float) -> bool:
-        """`admission` begins to wait. False: in vain to ask for it at once, so many are before it."""
-        while self._admissions and (first := next(iter(self._admissions))).deadline + RECLAIM_S < now:
-            # It must have ended. (Its caller was interrupted before it could say so, by a signal handler that raised.)
+    def enter(self, permit: Permit, now: float) -> bool:
+        """Queue a permit. Return False if so many are ahead that calling `admit` now would be useless."""
+        while self._permits and (first := next(iter(self._permits))).deadline + RECLAIM_S < now:
+            # The permit has leaked, because a signal handler raised before its caller could release it.
             self.leave(first)
-        if admission.calls and admission.calls[0].continues_txn:
-            self._waiting.appendleft(admission)
+        if permit.calls and permit.calls[0].continues_txn:
+            self._waiting.appendleft(permit)
             return True
-        self._waiting.append(admission)
+        self._waiting.append(permit)
         return len(self._waiting) <= LIMIT_MAX
 
     def admit(self, now: float) -> list[Permit]:
-        """Those whose turn it is now; to ask after each change."""
+        """Admit and return the permits that fit now. Call this after each change."""
         admitted = []
         while self._waiting and (self._waiting[0].is_done or self._has_room(self._waiting[0])):
-            admission = self._waiting.popleft()
-            if admission.is_done:
+            permit = self._waiting.popleft()
+            if permit.is_done:
                 continue
-            if admission.deadline == math.inf:
-                admission.set_deadline(now + self._timeout)
-            self._admissions[admission] = None
-            admission.is_admitted = True
-            self.in_flight += admission.size
-            admitted.append(admission)
+            if permit.deadline == math.inf:
+                permit.set_deadline(now + self._timeout)
+            self._permits[permit] = None
+            permit.is_admitted = True
+            self.in_flight += permit.size
+            admitted.append(permit)
         return admitted
 
-    def leave(self, admission: Permit) -> None:
-        """`admission` is over, or nobody waits for it any more; any number of times."""
-        admission.is_done = True
-        if admission in self._admissions:
-            del self._admissions[admission]
-            if admission.is_backing_off:
-                self.backing_off -= admission.size
+    def leave(self, permit: Permit) -> None:
+        """Release or withdraw a permit. This is idempotent."""
+        permit.is_done = True
+        if permit in self._permits:
+            del self._permits[permit]
+            if permit.is_backing_off:
+                self.backing_off -= permit.size
             else:
-                self.in_flight -= admission.size
+                self.in_flight -= permit.size
 
-    def release_during_backoff(self, admission: Permit) -> None:
-        """`admission` failed, not for too much load, and is tried again."""
-        size = admission.size
-        if admission in self._admissions and not admission.is_backing_off and self.backing_off + size <= BACKING_OFF_MAX:
-            admission.is_backing_off = True
+    def release_during_backoff(self, permit: Permit) -> None:
+        """Stop counting a permit whose operation failed for another reason than overload and will be retried."""
+        size = permit.size
+        if (
+            permit in self._permits
+            and not permit.is_backing_off
+            and self.backing_off + size <= BACKING_OFF_MAX
+        ):
+            permit.is_backing_off = True
             self.in_flight = self.in_flight - size
             self.backing_off = self.backing_off + size
 
     def on_success(self, sent: float, now: float) -> None:
-        """What was sent at `sent` went well. A round of answers doubles the bound, if twice their time would not be slow."""
-        took_s = now - sent
-        if took_s > self._slow_s:
+        """Record a success of an attempt sent at `sent`.
+
+        One round of responses doubles the limit, provided that twice their latency would not be slow.
+        """
+        latency_s = now - sent
+        if latency_s > self._slow_s:
             self.on_overload(sent, now)
-        elif 2 * took_s <= self._slow_s and self.limit < min(LIMIT_MAX, 2 * self.in_flight):
+        elif 2 * latency_s <= self._slow_s and self.limit < min(LIMIT_MAX, 2 * self.in_flight):
             self.limit += 1
 
     def on_overload(self, sent: float, now: float) -> None:
-        """A node had too much to do for what was sent at `sent`: that halves the bound, once for all that was under way."""
+        """Halve the limit, but only once for all attempts that were in flight together."""
         if sent > self._lowered_at:
             self.limit = max(LIMIT_MIN, self.limit // 2)
             self._lowered_at = now
 
-    def _has_room(self, admission: Permit) -> bool:
-        return not self.in_flight or not admission.size or self.in_flight + admission.size <= self.limit
+    def _has_room(self, permit: Permit) -> bool:
+        return not self.in_flight or not permit.size or self.in_flight + permit.size <= self.limit

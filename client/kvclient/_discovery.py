@@ -1,10 +1,10 @@
-"""The search for a first map of the cluster: which given address is asked next, while nobody has answered yet.
+"""Decides which seed address to ask next for the first cluster map.
 
-Owns the order and the pace. Never sends; `now` is monotonic seconds. Addresses are asked in the order in which they were given,
-each a moment after the one before, or as soon as that one failed: a host that says nothing costs a quarter of a second, not its
-whole time-out (the idea of "happy eyeballs", RFC 8305, section 5). When all have failed, a pause, and another round.
+Seeds are tried in the given order. The next one starts after a short delay, or as soon as the previous one
+fails, so an unresponsive host costs a quarter of a second and not a whole timeout (Happy Eyeballs, RFC 8305,
+section 5). When all have failed, a new round starts after a backoff. Times are monotonic seconds.
 
-Invariant: whoever waits can take the next step, so that no caller who leaves, at whatever point, leaves the others waiting.
+Invariant: any waiter can take the next step, so a cancelled caller never leaves the others stuck.
 """
 
 from __future__ import annotations
@@ -14,80 +14,82 @@ import math
 from collections.abc import Sequence
 
 from kvclient import _retry
-from kvclient._status import CONNECT_FAILED
-from kvclient.errors import TLS_ADVICE, KvError, Unavailable
+from kvclient.errors import KvError, Unavailable
+from kvcommon.errors import TLS_ADVICE
+from kvcommon.status import CONNECT_FAILED
 
 STAGGER_S = 0.25
-"""Between two addresses, while the first one says nothing."""
+"""The delay before the next seed is tried while the previous one has not responded."""
 PAUSE_S_MIN = 0.05
 PAUSE_S_MAX = 1.0
-"""Between two rounds; doubling."""
+"""The backoff between two rounds doubles up to this value."""
 
 
 class SeedDiscovery:
-    """One client's, until it has a map."""
+    """The state of a client's search for its first map. A request counts as lost after `timeout_s` seconds."""
 
-    def __init__(self, endpoints: Sequence[str], ask_s: float) -> None:
-        """`ask_s`: after how long an address that was asked counts as one whose failure will not be told any more."""
+    def __init__(self, endpoints: Sequence[str], timeout_s: float) -> None:
         self._endpoints = tuple(endpoints)
-        self._ask_s = ask_s
-        self._left: list[str] = []
-        """Of this round, not yet asked."""
-        self._asked: dict[str, float] = {}
-        """Asked, and until when they may answer."""
+        self._timeout_s = timeout_s
+        self._untried: list[str] = []
+        """The seeds that this round has not tried yet."""
+        self._in_flight: dict[str, float] = {}
+        """The seeds with a request in flight, each with the time at which it counts as lost."""
         self._next_at = 0.0
         self._failed: dict[str, KvError] = {}
         self.rounds = 0
-        """In which every address failed."""
+        """The number of rounds in which every seed failed."""
         self.permanent_error: KvError | None = None
-        """What somebody answered who will not answer otherwise the next time: no kvnode, or one that does not want us."""
+        """An error that a retry cannot fix, such as a server that is not kvnode or that denies access."""
 
     def next(self, now: float) -> str | None:
-        """The address to ask now; None: not yet."""
-        for node in [node for node, until in self._asked.items() if until <= now]:
-            del self._asked[node]
-        if not self._left and not self._asked and now >= self._next_at:
-            self._left = list(self._endpoints)
-        if not self._left or now < self._next_at:
+        """Return the seed to try now, or None if it is too early."""
+        for node in [node for node, until in self._in_flight.items() if until <= now]:
+            del self._in_flight[node]
+        if not self._untried and not self._in_flight and now >= self._next_at:
+            self._untried = list(self._endpoints)
+        if not self._untried or now < self._next_at:
             return None
-        node = self._left.pop(0)
-        self._asked[node] = now + self._ask_s
+        node = self._untried.pop(0)
+        self._in_flight[node] = now + self._timeout_s
         self._next_at = now + STAGGER_S
         return node
 
     def next_at(self) -> float:
-        """When to call `next` again, unless an answer comes before."""
-        if self._left or not self._asked:
+        """Return the time at which to call `next` again, unless a response arrives first."""
+        if self._untried or not self._in_flight:
             return self._next_at
-        return min(self._asked.values(), default=math.inf)
+        return min(self._in_flight.values(), default=math.inf)
 
     def on_failure(self, node: str, error: KvError, now: float) -> None:
-        """An address did not give us a map."""
-        self._asked.pop(node, None)
+        """Record that a seed did not return a map."""
+        self._in_flight.pop(node, None)
         self._failed[node] = error
         if not _retry.may_retry(error, is_repeatable=True):
             self.permanent_error = error
         self._next_at = now
-        if not self._left and not self._asked:
+        if not self._untried and not self._in_flight:
             self.rounds += 1
             self._next_at += min(PAUSE_S_MAX, PAUSE_S_MIN * 2.0 ** min(self.rounds - 1, 8))
 
     def failure(self) -> KvError:
-        """Why there is no map yet, as an error of whoever waited for it."""
+        """Return the error for a caller that stops waiting for the map."""
         if self.permanent_error is not None:
-            return copy.copy(self.permanent_error)  # Many may raise it, each with a traceback of its own.
+            return copy.copy(self.permanent_error)  # Each caller needs its own traceback.
         failed = list(self._failed.values())
         if len(failed) == 1 == len(self._endpoints):
             return copy.copy(failed[0])
-        silent = len(failed) < len(self._endpoints)
-        said = [
+        is_incomplete = len(failed) < len(self._endpoints)
+        details = [
             f"{node}: {self._failed[node].message}" if node in self._failed else node
             for node in self._endpoints
         ]
         reason = (
-            CONNECT_FAILED if not silent and all(error.reason == CONNECT_FAILED for error in failed) else None
+            CONNECT_FAILED
+            if not is_incomplete and all(error.reason == CONNECT_FAILED for error in failed)
+            else None
         )
         metadata = next((error.metadata for error in failed if TLS_ADVICE in error.metadata), None)
         return Unavailable(
-            f"no node answers; {'; '.join(said)}", reason=reason, definite=True, metadata=metadata
+            f"no node responds; {'; '.join(details)}", reason=reason, definite=True, metadata=metadata
         )

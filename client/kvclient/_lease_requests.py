@@ -1,54 +1,48 @@
-"""Calls about leases, and what writes say of their keys' ends: checked and encoded, as in `_requests`.
+"""Validates and encodes lease requests and the expiry options of writes.
 
-None of these calls needs a request id. Renewing or revoking twice does no harm, and a lease whose grant was not answered has no
-keys, and ends by itself. So they are tried again as reads are.
+Lease requests need no request id and are retried like reads. Renewing or revoking twice is harmless, and a
+lease whose grant got no response has no keys and expires by itself.
 """
 
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from datetime import timedelta
+from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import PUT, Call, Method, invalid, quoted
-from kvclient.types import Consistency
+from kvclient._requests import PUT, Call, Method, invalid, quoted, seconds
+from kvclient.types import Consistency, Duration, StrOrBytes
 
-Duration = float | timedelta
-"""Seconds, as a rule."""
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
-GRANT, RENEW, REVOKE, LEASES = (
-    Method(name, "kvapi.v1.KV", False, "") for name in ("Grant", "Renew", "Revoke", "Leases")
-)
+GRANT = Method("Grant", "kvapi.v1.KV", False, "")
+RENEW = Method("Renew", "kvapi.v1.KV", False, "")
+REVOKE = Method("Revoke", "kvapi.v1.KV", False, "")
+LEASES = Method("Leases", "kvapi.v1.KV", False, "")
 
 
-def seconds(field: str, duration: Duration, bounds: tuple[float, float]) -> float:
-    """A duration, checked. Raises `InvalidArgument`."""
-    number = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if (
-        isinstance(number, bool)
-        or not isinstance(number, (int, float))
-        or not bounds[0] <= number <= bounds[1]
-    ):
-        raise invalid(
-            field, f"{quoted(duration)} is not a number of seconds from {bounds[0]} to {bounds[1]:,}"
-        )
-    return number
+class LeaseHandle(ABC):
+    """A lease object from `kv.lease`. Writes accept it in place of a lease id."""
+
+    @abstractmethod
+    def id_for(self, key: StrOrBytes, *, timeout: Duration | None = None) -> Any:
+        """Return the lease's id in the shard of `key`. On asyncio the result must be awaited."""
 
 
 def ttl_ms(ttl: Duration | None) -> int:
-    """A key's time, rounded up: never shorter than asked; 0: none. Raises `InvalidArgument`."""
+    """Validate a TTL and return it in milliseconds, rounded up. None becomes 0."""
     return 0 if ttl is None else math.ceil(seconds("ttl", ttl, KEY_TTL_S) * 1e3 - 1e-6)
 
 
 def lease_number(lease: int | None) -> int:
-    """An id, checked; 0: none. Raises `InvalidArgument`."""
+    """Validate a lease id and return it. None becomes 0."""
     if lease is not None and (
         isinstance(lease, bool) or not isinstance(lease, int) or not 0 < lease < 1 << 63
     ):
-        raise invalid("lease", f"{quoted(lease)} is not the id of a lease; lease.id_for(key) tells it")
+        raise invalid("lease", f"{quoted(lease)} is not a valid lease id; get a lease from kv.lease()")
     return lease or 0
 
 
@@ -64,13 +58,16 @@ def keep_ttl_of(keep_ttl: bool | None, default: bool) -> bool:
 
 
 def expiring(
-    call: Call, ttl: Duration | None, lease: int | None = None, keep_ttl: bool | None = None
+    call: Call, ttl: Duration | None, lease: LeaseHandle | int | None = None, keep_ttl: bool | None = None
 ) -> Call:
-    """Set the expiry options of a put or an increment, and return the call. Raises `InvalidArgument`."""
+    """Set the expiry options of a put or an increment, and return the call.
+
+    For a lease object, the caller must fill in the lease's id before it sends the call.
+    """
     request = call.request
     if ttl is not None:
         request.ttl_ms = ttl_ms(ttl)
-    if lease is not None:
+    if lease is not None and not isinstance(lease, LeaseHandle):
         request.lease = lease_number(lease)
     if call.method is not PUT:
         if not keep_ttl_of(keep_ttl, True):
@@ -81,22 +78,22 @@ def expiring(
 
 
 def grant_call(key: bytes, ttl: float) -> Call:
-    """A lease in the shard of `key`."""
+    """Build a request for a lease in the shard of `key`."""
     return Call(GRANT, kv_pb2.GrantRequest(key=key, ttl_ms=ttl_ms(ttl)), key, Consistency.STRONG)
 
 
 def renew_call(anchor: bytes, leases: Sequence[int]) -> Call:
-    """A renewal of leases in the shard of `anchor`."""
+    """Build a renewal of leases in the shard of the key `anchor`."""
     return Call(RENEW, kv_pb2.RenewRequest(leases=leases), None, Consistency.STRONG, anchor=anchor)
 
 
 def revoke_call(anchor: bytes | None, lease: int) -> Call:
-    """The end of a lease; `anchor` is a key of its shard, where one is known."""
+    """Build a revocation. `anchor` is a key in the lease's shard, if one is known."""
     return Call(
         REVOKE, kv_pb2.RevokeRequest(lease=lease_number(lease)), None, Consistency.STRONG, anchor=anchor
     )
 
 
 def leases_call(after: int) -> Call:
-    """A page of leases."""
+    """Build a request for the page of leases whose ids follow `after`."""
     return Call(LEASES, kv_pb2.LeasesRequest(after=after), None, Consistency.STRONG)

@@ -1,12 +1,11 @@
-"""The client's name for its writes, by which the servers tell a retry from another write.
+"""Assigns request ids to writes, so that the servers can tell a retry from a new write.
 
-Owns the session's name, the numbers of its writes, which of them nobody will ask for again, and the client's idea of the
-cluster's clock. Never sends, never decides what is retried (`_retry`).
+An id consists of a random client id and a sequence number (Raft thesis, section 6.3).
 
 Invariants:
-- A number is given once, and all attempts of an operation carry the same.
-- `acknowledged` is below every number whose operation has not ended: the servers never forget what may still be asked for.
-- A session's name belongs to one process: it is drawn with its first write, and anew after a fork.
+- A sequence number is used once, and all attempts of an operation carry the same one.
+- `acknowledged` is below the number of every unfinished operation, so servers keep what may still be retried.
+- A client id belongs to one process. It is generated at the first write, and again after a fork.
 """
 
 from __future__ import annotations
@@ -20,18 +19,21 @@ from kvclient._requests import Call
 
 SESSION_SIZE_BYTES = 16
 CLOCK_KEPT_S = 10.0
-"""How long the lowest of the nodes' clocks counts, unless a lower one is heard."""
+"""The time for which the lowest node clock is used, unless a lower one is reported."""
 ENDED_MAX = 100_000
-"""Ended operations that a session counts while an earlier one is outstanding. That may be one whose caller was interrupted (a
-signal handler raised) before it could say that it had ended: the next operations begin a new session."""
+"""The limit on finished operations that are tracked behind an unfinished one.
+
+A signal handler may have interrupted that operation before it was marked as finished. Beyond the limit, new
+operations therefore get a new client id.
+"""
 RENEWALS_MAX = 3
-"""Of one operation; after so many the servers' clocks and windows cannot be met by trying again."""
+"""The number of new ids that one operation may get. If that is not enough, more retries would not help."""
 COUNTER_BITS = 16
-"""Of a hybrid logical clock: Unix milliseconds << 16 | counter."""
+"""The width of the counter in a hybrid logical clock: Unix milliseconds << 16 | counter."""
 
 
 class WriteSession:
-    """One name and its numbers, from 1. Not locked: `RequestIds` does that."""
+    """One client id and its sequence numbers, which start at 1. `RequestIds` does the locking."""
 
     __slots__ = ("_ended", "_last", "acknowledged", "name", "process")
 
@@ -39,23 +41,23 @@ class WriteSession:
         self.name = os.urandom(SESSION_SIZE_BYTES)
         self.process = os.getpid()
         self.acknowledged = 0
-        """Every operation up to this number has ended."""
+        """The number up to which all operations have finished."""
         self._last = 0
         self._ended: set[int] = set()
-        """Those above `acknowledged`."""
+        """The finished operations above `acknowledged`."""
 
     @property
     def is_stuck(self) -> bool:
-        """Whether an operation seems never to end."""
+        """True if an operation appears never to finish."""
         return len(self._ended) > ENDED_MAX
 
     def begin(self) -> int:
-        """The next number; its operation is outstanding until `end`."""
+        """Return the next sequence number. Its operation is outstanding until `end`."""
         self._last += 1
         return self._last
 
     def end(self, sequence: int) -> None:
-        """The operation ended, whatever came of it."""
+        """Mark an operation as finished, whatever its outcome."""
         if sequence != self.acknowledged + 1:
             self._ended.add(sequence)
             return
@@ -66,38 +68,46 @@ class WriteSession:
 
 
 class RequestIds:
-    """Names the writes of one client."""
+    """Assigns the request ids of one client."""
 
     def __init__(self, mutex: AbstractContextManager[Any]) -> None:
         self._mutex = mutex
         self._session: WriteSession | None = None
-        self._heard = (0, 0.0)
-        """The clock that is furthest behind of those heard lately, and when. Replaced whole, without a lock: a lost update is
-        made good by the next."""
+        self._reported = (0, 0.0)
+        """The lowest recently reported node clock, and the monotonic time of the report.
+
+        The pair is replaced as a whole and without a lock, because the next report repairs a lost update.
+        """
         self._floor = 0
-        """Writes named below it were refused as too old, though a node's clock is there, far behind the others."""
+        """The minimum timestamp of new ids.
+
+        Servers rejected older ones, although one node's clock lags that far.
+        """
 
     def on_clock(self, hlc: int) -> None:
-        """An answer told a node's hybrid logical clock.
+        """Record the hybrid logical clock that a node has reported.
 
-        That of a node that has crashed and is back may be seconds ahead of the others' (`kvnode.protocol.clock`), who refuse
-        names from the future. From the past they take them, as long as they remember who wrote then: so the lowest counts.
+        After a crash, a node's clock may be seconds ahead of the others (see `kvnode.protocol.clock`), which
+        reject ids from the future. They accept past ids while those are in their deduplication window, so the
+        lowest clock is used.
         """
-        heard, heard_at = self._heard
+        reported, reported_at = self._reported
         now = time.monotonic()
-        if hlc and (not heard or hlc < _later(heard, now - heard_at) or now - heard_at > CLOCK_KEPT_S):
-            self._heard = (hlc, now)
+        if hlc and (
+            not reported or hlc < _advanced(reported, now - reported_at) or now - reported_at > CLOCK_KEPT_S
+        ):
+            self._reported = (hlc, now)
 
     def begin(self, call: Call) -> None:
-        """Name an operation that starts; `end` must follow."""
+        """Assign an id to a new operation. `end` must follow."""
         with self._mutex:
             session = self._session
             if session is None or session.process != os.getpid() or session.is_stuck:
                 session = self._session = WriteSession()
-            self._name(call, session)
+            self._assign(call, session)
 
     def end(self, call: Call) -> None:
-        """The operation ended, well or not, or its caller left."""
+        """Mark an operation as finished, whether it succeeded, failed or was cancelled."""
         if call.request_id is not None:
             session, sequence = call.request_id
             with self._mutex:
@@ -105,35 +115,36 @@ class RequestIds:
                 session.end(sequence)
 
     def renew(self, call: Call, clock: int) -> bool:
-        """The servers do not take the operation's name any more: give it another, and all later ones, at `clock` (0: unknown).
+        """Move an operation whose id was rejected, and all later ones, to a new client id.
 
-        False: it may not have another, because an attempt under the old one may still take effect, or it had too many.
-        Operations that learn of the same session's end at once move to the same new one.
+        `clock` is the timestamp that the server asks for, or 0. Return False if an attempt under the old id
+        may still take effect, or if the operation was renewed too often. Operations that are rejected under
+        the same client id all move to the same new one.
         """
         if call.request_id is None or call.in_doubt or call.renewals == RENEWALS_MAX:
             return False
-        old, _ = call.request_id  # Nothing starts under it any more, so its numbers need not end.
+        old, _ = call.request_id  # The old id is abandoned, so its numbers need not be finished.
         with self._mutex:
             if clock:
-                self._heard = (clock, time.monotonic())
+                self._reported = (clock, time.monotonic())
                 self._floor = clock if clock > call.request.request.started > 0 else 0
             session = self._session
             if session is None or session is old:
                 session = self._session = WriteSession()
-            self._name(call, session)
+            self._assign(call, session)
         call.renewals += 1
         return True
 
-    def _name(self, call: Call, session: WriteSession) -> None:
+    def _assign(self, call: Call, session: WriteSession) -> None:
         sequence = session.begin()
         call.request_id = (session, sequence)
-        hlc, heard_at = self._heard
+        hlc, reported_at = self._reported
         request_id = call.request.request
         request_id.session = session.name
         request_id.sequence = sequence
         request_id.acknowledged = session.acknowledged
-        request_id.started = max(self._floor, _later(hlc, time.monotonic() - heard_at)) if hlc else 0
+        request_id.started = max(self._floor, _advanced(hlc, time.monotonic() - reported_at)) if hlc else 0
 
 
-def _later(hlc: int, seconds: float) -> int:
+def _advanced(hlc: int, seconds: float) -> int:
     return hlc + (int(seconds * 1e3) << COUNTER_BITS)

@@ -1,9 +1,7 @@
-"""Operations on their way: what the caller asked, checked and encoded once, retried as often as needed.
+"""Validates the arguments of operations and encodes them as requests.
 
-Owns the checks that need no server (types, sizes, fields that contradict each other) and the encoding. Never sends.
-
-Invariant: a `Call`'s request does not change between attempts. The id of a write that executes once is set when its operation
-starts (`_request_ids`); only a renewal, after which no earlier attempt can take effect, changes it.
+Invariant: the request of a `Call` does not change between attempts. The request id of a strong write is set
+when the operation starts. It is replaced only when no earlier attempt can take effect any more.
 """
 
 from __future__ import annotations
@@ -12,45 +10,50 @@ import json
 import math
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
+from datetime import timedelta
+from typing import Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvclient.errors import InvalidArgument
-from kvclient.types import StrOrBytes, Consistency, ConsistencyLike, consistency_of
+from kvclient.errors import InvalidArgument, KvError
+from kvclient.types import Consistency, ConsistencyLike, Duration, StrOrBytes
 from kvcommon.hashing import anchor_key
 
-if TYPE_CHECKING:
-    from kvclient._request_ids import WriteSession
-    from kvclient._tracing import OperationSpan
-
-_STRONG = Consistency.STRONG  # Looking it up costs as much as reading a clock.
+_STRONG = Consistency.STRONG  # Looking up an enum member costs as much as reading a clock.
 
 KEY_SIZE_BYTES_MAX = 400
 VALUE_SIZE_BYTES_MAX = 1024 * 1024
 REQUEST_SIZE_BYTES_MAX = 4 * 1024 * 1024
 RANGE_LIMIT_MAX = 1_000
 TXN_OPERATIONS_MAX = 128
-"""Of both branches, and the comparisons."""
+"""The limit on the comparisons and the operations of both branches together."""
 TIMEOUT_S_MAX = 86_400
-"""A day: who waits longer wants to try again."""
 STALENESS_S_MAX = 1_000_000_000
-MISSING: Any = object()
-"""An argument that was not given, where None is one."""
+_LEVELS_BY_NAME = {level.name.lower(): level for level in Consistency}
+
+
+class _Missing:
+    def __repr__(self) -> str:
+        return "<not given>"
+
+
+MISSING: Any = _Missing()
+"""The default of an argument for which None is a meaningful value."""
 
 
 class Method(NamedTuple):
-    """An RPC as routing and coalescing see it."""
+    """The properties of an RPC that routing, batching and retries depend on."""
 
     name: str
     service: str
     is_write: bool
     batched: str
-    """Its field in `BatchOperation` and `BatchResult`; empty: always a call of its own."""
+    """The method's field in `BatchOperation` and `BatchResult`. It is empty if the method is never batched.
+    """
 
 
 GET = Method("Get", "kvapi.v1.KV", False, "get")
 GET_RESERVED = Method("Get", "kvapi.v1.KV", False, "")
-"""By itself: it may wait, and others in a batch would wait with it."""
+"""A get that may wait for a reservation. It is never batched, because the whole batch would wait."""
 PUT = Method("Put", "kvapi.v1.KV", True, "put")
 DELETE = Method("Delete", "kvapi.v1.KV", True, "delete")
 INCREMENT = Method("Increment", "kvapi.v1.KV", True, "increment")
@@ -64,31 +67,32 @@ LOCATE = Method("Locate", "kvapi.v1.Cluster", False, "")
 
 
 class Call:
-    """One operation: its encoded request, and what routing and retrying need to know about it."""
+    """One operation: its encoded request, and the state of its routing and retries."""
 
     __slots__ = (
-        *(
-            "anchor",
-            "attempt_deadline",
-            "attempts",
-            "consistency",
-            "continues_txn",
-            "deadline",
-            "executes_once",
-            "in_doubt",
-        ),
-        *(
-            "is_repeatable",
-            "key",
-            "method",
-            "queued_s",
-            "span",
-            "renewals",
-            "request",
-            "request_id",
-            "size_bytes",
-        ),
-        *("sent", "started", "strong"),
+        "anchor",
+        "attempt_deadline",
+        "attempts",
+        "consistency",
+        "continues_txn",
+        "deadline",
+        "executes_once",
+        "in_doubt",
+        "is_repeatable",
+        "key",
+        "last_error",
+        "method",
+        "node",
+        "queued_s",
+        "renewals",
+        "request",
+        "request_id",
+        "result",
+        "sent",
+        "size_bytes",
+        "span",
+        "started",
+        "strong",
     )
 
     def __init__(
@@ -103,48 +107,53 @@ class Call:
         self.method = method
         self.request = request
         self.key = key
-        """None: not about one key."""
+        """The key, or None if the operation is not about a single key."""
         self.anchor = key if anchor is None else anchor
-        """The key whose shard takes it; None: any node will do."""
+        """The key by whose shard the operation is routed, or None if any node can serve it."""
         self.consistency = consistency
-        """None: it is about the cluster, not about data."""
+        """The requested level, or None for an operation on cluster metadata."""
         self.strong = consistency is _STRONG
         self.executes_once = self.strong and method.is_write
-        """It carries a request id: however often it is sent, it takes effect once."""
+        """True if the request carries a request id, so that it takes effect at most once."""
         self.is_repeatable = self.executes_once or not method.is_write
-        """Trying it again does no harm, also when an attempt is in doubt."""
+        """True if a retry is safe even after an attempt with an unknown outcome."""
         self.continues_txn = False
-        """It belongs to a transaction that has begun: others may wait for its end."""
-        self.request_id: tuple[WriteSession, int] | None = None
-        """As `_request_ids` remembers it, while the operation runs."""
+        """True if the operation belongs to an open transaction, for which others may be waiting."""
+        self.request_id: Any = None
+        """The `WriteSession` and the sequence number of a running strong write, or None."""
         self.in_doubt = False
-        """An attempt ended without an answer, and may still take effect."""
+        """True if an attempt got no response and may still take effect."""
         self.renewals = 0
-        """How often it got another id."""
+        """The number of times that the operation got a new request id."""
         self.deadline = math.inf
-        """Monotonic seconds; set when the operation starts."""
+        """The monotonic deadline of all attempts together."""
         self.attempt_deadline = math.inf
-        """The same for the present attempt."""
+        """The monotonic deadline of the current attempt."""
         self.size_bytes = size_bytes
-        """About what it adds to a batch."""
+        """The approximate size of the operation in a batch."""
         self.started = time.monotonic()
-        """When its caller began to wait."""
+        """The monotonic time at which the caller began to wait."""
         self.attempts = 0
         self.sent = 0.0
-        """Of one that is never batched: `boot_time` before its latest attempt left."""
+        """The `boot_time` just before the latest attempt was sent. Only unbatched methods set it."""
         self.queued_s = 0.0
-        """How long it waited for a slot of a lane, in all attempts."""
-        self.span: OperationSpan | None = None
-        """Of its trace; None: it is not recorded."""
+        """The seconds spent in the client's queues, over all attempts."""
+        self.span: Any = None
+        """The `OperationSpan`, or None if the operation is not traced."""
+        self.node = ""
+        """The address to which the current attempt goes."""
+        self.last_error: KvError | None = None
+        """The error that caused the current attempt, if it is a retry."""
+        self.result: Any = None
+        """The response message or the final `KvError`, once the operation has completed."""
 
     @property
     def waits_for_reservation(self) -> bool:
-        """It waits at the node until the key's turn has come."""
+        """True if the node may hold the request until it can reserve the key."""
         return self.method is GET_RESERVED
 
 
-def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: float | None) -> Call:
-    """A read of one key. Raises `InvalidArgument`."""
+def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: Duration | None) -> Call:
     raw = key_bytes(key)
     request = kv_pb2.GetRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
     if max_staleness is not None or consistency is Consistency.BOUNDED:
@@ -153,7 +162,7 @@ def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: float | N
 
 
 def reserved_get_call(key: bytes, turn: kv_pb2.Turn) -> Call:
-    """A strong read by a transaction that will compare `key` at its commit."""
+    """Build a strong read for a transaction that will compare `key` at its commit."""
     request = kv_pb2.GetRequest(key=key, consistency=int(_STRONG), turn=turn)  # type: ignore[arg-type]
     call = Call(GET_RESERVED if turn.wait or turn.over else GET, request, key, _STRONG, len(key) + 96)
     call.continues_txn = call.waits_for_reservation
@@ -163,7 +172,6 @@ def reserved_get_call(key: bytes, turn: kv_pb2.Turn) -> Call:
 def put_call(
     key: StrOrBytes, value: StrOrBytes, consistency: Consistency, if_revision: int | None, acks: int | None
 ) -> Call:
-    """A write of one key. Raises `InvalidArgument`."""
     raw = key_bytes(key)
     data = value_bytes(value)
     request = kv_pb2.PutRequest(key=raw, value=data, consistency=int(consistency))  # type: ignore[arg-type]
@@ -172,7 +180,6 @@ def put_call(
 
 
 def delete_call(key: StrOrBytes, consistency: Consistency, if_revision: int | None, acks: int | None) -> Call:
-    """A deletion of one key. Raises `InvalidArgument`."""
     raw = key_bytes(key)
     request = kv_pb2.DeleteRequest(key=raw, consistency=int(consistency))  # type: ignore[arg-type]
     _set_write_options(request, consistency, if_revision, acks)
@@ -182,26 +189,25 @@ def delete_call(key: StrOrBytes, consistency: Consistency, if_revision: int | No
 def increment_call(
     key: StrOrBytes, by: int, low: int | None, high: int | None, consistency: Consistency, acks: int | None
 ) -> Call:
-    """An addition to the number of one key. Raises `InvalidArgument`."""
     request = increment_request(key, by, low, high)
     request.consistency = int(consistency)  # type: ignore[assignment]
     if consistency is not Consistency.STRONG and (low is not None or high is not None):
         raise invalid(
-            "min", "only strong increments have bounds; an eventual one does not know what others add"
+            "min",
+            "bounds require a strong increment, because an eventual one does not see concurrent increments",
         )
     _set_write_options(request, consistency, None, acks)
     return Call(INCREMENT, request, request.key, consistency, len(request.key) + 96)
 
 
 def increment_request(key: StrOrBytes, by: int, low: int | None, high: int | None) -> kv_pb2.IncrementRequest:
-    """What is added to which number, and between which bounds. Raises `InvalidArgument`."""
     request = kv_pb2.IncrementRequest(key=key_bytes(key), by=number_of("by", by))
     if low is not None:
         request.min = number_of("min", low)
     if high is not None:
         request.max = number_of("max", high)
     if low is not None and high is not None and low > high:
-        raise invalid("min", f"{low} is above max, which is {high}")
+        raise invalid("min", f"{low} is greater than max, which is {high}")
     return request
 
 
@@ -210,7 +216,7 @@ def range_call(
     start: StrOrBytes | None,
     end: StrOrBytes | None,
     consistency: Consistency,
-    max_staleness: float | None,
+    max_staleness: Duration | None,
     *,
     limit: int = 0,
     page_token: bytes = b"",
@@ -218,7 +224,7 @@ def range_call(
     count_only: bool = False,
     reverse: bool = False,
 ) -> Call:
-    """One page of a range, or its count. Raises `InvalidArgument`."""
+    """Build a request for one page of a range, or for its count."""
     if not _is_whole(limit) or not 0 <= limit <= RANGE_LIMIT_MAX:
         raise invalid("limit", f"{quoted(limit)} is not a whole number from 0 to {RANGE_LIMIT_MAX}")
     for name, flag in (("keys_only", keys_only), ("reverse", reverse)):
@@ -246,14 +252,15 @@ def watch_request(
     start: StrOrBytes | None,
     end: StrOrBytes | None,
     level: Consistency,
-    max_staleness: float | None,
+    max_staleness: Duration | None,
 ) -> kv_pb2.WatchRequest:
-    """Which keys are watched, and how. Raises `InvalidArgument`."""
+    """Build a watch request with its keys and its consistency level."""
     bounds = {"prefix": prefix, "start": start, "end": end}
     given: dict[str, Any] = {name: _bytes(name, bound) for name, bound in bounds.items() if bound is not None}
     if (key is None) == (not given):
-        raise invalid("key", 'give either a key, or prefix, start or end; every key has prefix=""')
-    request = kv_pb2.WatchRequest(key=b"" if key is None else key_bytes(key), consistency=int(level), **given)  # type: ignore[arg-type]
+        raise invalid("key", 'give either a key, or prefix, start or end; prefix="" selects all keys')
+    request = kv_pb2.WatchRequest(key=b"" if key is None else key_bytes(key), **given)
+    request.consistency = int(level)  # type: ignore[assignment]
     if max_staleness is not None or level is Consistency.BOUNDED:
         request.max_staleness_ms = staleness_ms(Consistency.BOUNDED, max_staleness)
     return request
@@ -265,7 +272,7 @@ def txn_call(
     otherwise: Sequence[kv_pb2.BatchOperation],
     turn: bytes = b"",
 ) -> Call:
-    """A transaction; its parts are checked already. `turn`: with it that transaction's turns end. Raises `InvalidArgument`."""
+    """Build a transaction from validated parts. Its commit releases the reservations of the id `turn`."""
     size = len(compares) + len(then) + len(otherwise)
     if size > TXN_OPERATIONS_MAX:
         raise invalid(
@@ -286,7 +293,7 @@ def txn_call(
 
 
 def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> set[bytes]:
-    """The keys that a branch writes, each once. Raises `InvalidArgument`."""
+    """Return the keys that a branch writes. Raise `InvalidArgument` if it writes one twice."""
     written: set[bytes] = set()
     for operation in operations:
         kind = operation.WhichOneof("operation")
@@ -301,30 +308,27 @@ def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> s
 
 
 def write_status_call(operation_id: str) -> Call:
-    """A question about an eventual write. Raises `InvalidArgument`."""
     if not isinstance(operation_id, str):
         raise invalid(
             "operation_id",
-            f"is {type(operation_id).__name__}; give the operation_id of an eventual write's result",
+            f"expected the operation_id of an eventual write's result, got {type(operation_id).__name__}",
         )
     _bytes("operation_id", operation_id)
     if not operation_id:
-        raise invalid("operation_id", "is empty; only eventual writes have one")
+        raise invalid("operation_id", "is empty; only eventual writes have an operation id")
     return Call(OPERATION, kv_pb2.OperationRequest(operation_id=operation_id), None, None)
 
 
 def locate_call(key: StrOrBytes) -> Call:
-    """A question about a key's place. Raises `InvalidArgument`."""
     return Call(LOCATE, cluster_pb2.LocateRequest(key=key_bytes(key)), None, None)
 
 
 def topology_call() -> Call:
-    """A question about the cluster's map."""
     return Call(TOPOLOGY, cluster_pb2.TopologyRequest(), None, None)
 
 
 def key_bytes(key: StrOrBytes) -> bytes:
-    """A key, checked. Raises `InvalidArgument`."""
+    """Validate a key and return it as bytes."""
     raw = _bytes("key", key)
     if not 0 < len(raw) <= KEY_SIZE_BYTES_MAX:
         raise invalid("key", f"has {len(raw)} bytes; keys have 1 to {KEY_SIZE_BYTES_MAX}")
@@ -332,7 +336,7 @@ def key_bytes(key: StrOrBytes) -> bytes:
 
 
 def value_bytes(value: StrOrBytes) -> bytes:
-    """A value, checked. Raises `InvalidArgument`."""
+    """Validate a value and return it as bytes."""
     raw = _bytes("value", value)
     if len(raw) > VALUE_SIZE_BYTES_MAX:
         raise invalid("value", f"has {len(raw)} bytes; values have at most {VALUE_SIZE_BYTES_MAX}")
@@ -340,91 +344,117 @@ def value_bytes(value: StrOrBytes) -> bytes:
 
 
 def content(value: StrOrBytes, document: Any) -> StrOrBytes:
-    """What to write: `value`, or `document` as JSON; the other one is `MISSING`. Raises `InvalidArgument`."""
+    """Return `value`, or `document` encoded as JSON. Exactly one of them must be `MISSING`."""
     if (value is MISSING) == (document is MISSING):
         raise invalid(
             "value",
             "is missing; give a value, or json=..."
             if value is MISSING
-            else "is given, and json= too; give one",
+            else "cannot be given together with json=",
         )
     if document is MISSING:
         return value
     try:
         return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     except (TypeError, ValueError, RecursionError) as error:
-        raise invalid("json", f"cannot be written as JSON: {error}") from None
+        raise invalid("json", f"cannot be encoded as JSON: {error}") from None
 
 
-def staleness_ms(consistency: Consistency, max_staleness: float | None) -> int:
-    """Whole milliseconds, rounded down: never weaker than asked. Raises `InvalidArgument`."""
+def staleness_ms(consistency: Consistency, max_staleness: Duration | None) -> int:
+    """Validate `max_staleness` and return it in milliseconds, rounded down so that the bound is not weakened."""
     if consistency is not Consistency.BOUNDED:
-        raise invalid("max_staleness", f"is for consistency bounded, not {consistency.name.lower()}")
-    if not _is_number(max_staleness) or not 0.001 <= max_staleness <= STALENESS_S_MAX:
-        message = f"{quoted(max_staleness)} is not a number of seconds from 0.001 to {STALENESS_S_MAX}; bounded reads need it"
-        raise invalid("max_staleness", message)
-    return int(max_staleness * 1e3 + 1e-6)
+        raise invalid("max_staleness", f"requires consistency bounded, not {consistency.name.lower()}")
+    if max_staleness is None:
+        raise invalid("max_staleness", "is missing; bounded reads need it")
+    return int(seconds("max_staleness", max_staleness, (0.001, STALENESS_S_MAX)) * 1e3 + 1e-6)
+
+
+def consistency_of(level: ConsistencyLike) -> Consistency:
+    """Return the consistency level for a member of the enum or its name."""
+    if isinstance(level, Consistency):
+        return level
+    found = _LEVELS_BY_NAME.get(level.lower()) if isinstance(level, str) else None
+    if found is None:
+        message = f"{level!r} is not a consistency level; expected strong, eventual, session or bounded"
+        raise invalid("consistency", message)
+    return found
 
 
 def read_consistency(
-    asked: ConsistencyLike | None, max_staleness: float | None, default: Consistency
+    requested: ConsistencyLike | None, max_staleness: Duration | None, default: Consistency
 ) -> Consistency:
-    """The level of a read: as asked; bounded where only a staleness is given; else the default.
+    """Return the level of a read: the requested one, bounded if only a staleness is given, or `default`.
 
-    Raises `InvalidArgument`, also for session consistency without a session, which is where `default` is another.
+    Only a session has the default level "session", and only a session may request that level.
     """
-    if asked is None:
+    if requested is None:
         return default if max_staleness is None else Consistency.BOUNDED
-    level = consistency_of(asked)
+    level = consistency_of(requested)
     if level is Consistency.SESSION and default is not Consistency.SESSION:
         raise invalid(
             "consistency",
-            "session is for the reads of a session; make one with kv.session() and read with it",
+            "session consistency requires a session; create one with kv.session() and read through it",
         )
     return level
 
 
-def timeout_seconds(timeout: float) -> float:
-    """A time-out, checked. Raises `InvalidArgument`."""
-    if not _is_number(timeout) or not 0 < timeout <= TIMEOUT_S_MAX:
+def seconds(field: str, duration: Duration, bounds: tuple[float, float]) -> float:
+    """Validate a duration against inclusive bounds and return it in seconds."""
+    number = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not _is_number(number) or not bounds[0] <= number <= bounds[1]:
+        raise invalid(
+            field, f"{quoted(duration)} is not a number of seconds from {bounds[0]} to {bounds[1]:,}"
+        )
+    return number
+
+
+def timeout_seconds(timeout: Duration) -> float:
+    """Validate a `timeout` argument and return it in seconds."""
+    number = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if not _is_number(number) or not 0 < number <= TIMEOUT_S_MAX:
         raise invalid(
             "timeout", f"{quoted(timeout)} is not a number of seconds above 0, at most {TIMEOUT_S_MAX}"
         )
-    return timeout
+    return number
+
+
+def wait_seconds(wait_timeout: Duration | None) -> float | None:
+    """Validate a `wait_timeout` argument and return it in seconds. None means no limit."""
+    return None if wait_timeout is None else seconds("wait_timeout", wait_timeout, (0, TIMEOUT_S_MAX))
 
 
 def revision_of(field: str, revision: int) -> int:
-    """A revision to compare with, checked. Raises `InvalidArgument`."""
+    """Validate an expected revision and return it."""
     if not _is_whole(revision) or not 0 <= revision < 1 << 64:
-        message = f"{quoted(revision)} is not a whole number from 0 to 2**64 - 1; 0 means that the key must not exist"
-        raise invalid(field, message)
+        message = f"{quoted(revision)} is not a whole number from 0 to 2**64 - 1"
+        raise invalid(field, f"{message}; 0 means that the key must not exist")
     return revision
 
 
 def number_of(field: str, number: int) -> int:
-    """A number as keys hold them, checked. Raises `InvalidArgument`."""
+    """Validate a signed 64-bit integer and return it."""
     if not _is_whole(number) or not -(1 << 63) <= number < 1 << 63:
         raise invalid(field, f"{quoted(number)} is not a whole number from -2**63 to 2**63 - 1")
     return number
 
 
 def token_bytes(field: str, token: bytes) -> bytes:
-    """Something opaque that an earlier result held, checked. Raises `InvalidArgument`."""
+    """Validate the type of a session, page or resume token and return it as bytes."""
     if not isinstance(token, (bytes, bytearray, memoryview)):
-        raise invalid(field, f"is {type(token).__name__}; give the bytes that the SDK gave")
+        raise invalid(field, f"expected the bytes that the SDK returned, got {type(token).__name__}")
     return bytes(token)
 
 
 def invalid(field: str, message: str) -> InvalidArgument:
-    """An error about the caller's field `field`."""
+    """Return an `InvalidArgument` error about the argument `field`."""
     return InvalidArgument(f"{field}: {message}", metadata={"field": field})
 
 
 def quoted(value: object) -> str:
-    """Anything in a message: at most 64 characters of it."""
+    """Return the repr of a value for an error message, truncated to 64 characters."""
     try:
         text = repr(value)
-    except Exception:  # An int of thousands of digits, or an object whose own repr fails.
+    except Exception:  # This is an int with thousands of digits, or an object with a broken repr.
         text = f"this {type(value).__name__}"
     return text if len(text) <= 64 else text[:64] + "..."
 
@@ -444,10 +474,10 @@ def _bytes(field: str, data: StrOrBytes) -> bytes:
         try:
             return data.encode()
         except UnicodeEncodeError:
-            raise invalid(field, "is text that UTF-8 cannot hold (a lone surrogate); give bytes") from None
+            raise invalid(field, "contains a lone surrogate, which UTF-8 cannot encode; pass bytes") from None
     if isinstance(data, (bytearray, memoryview)):
         return bytes(data)
-    raise invalid(field, f"is {type(data).__name__}; give bytes or str")
+    raise invalid(field, f"expected bytes or str, got {type(data).__name__}")
 
 
 def _set_write_options(
@@ -459,11 +489,11 @@ def _set_write_options(
         )
     if if_revision is not None:
         if consistency is not Consistency.STRONG:
-            raise invalid("if_revision", "only strong writes compare; an eventual write has no revision yet")
+            raise invalid("if_revision", "requires a strong write, because an eventual write cannot compare")
         request.if_revision = revision_of("if_revision", if_revision)
     if acks is not None:
         if consistency is not Consistency.EVENTUAL:
-            raise invalid("acks", "only eventual writes choose; strong writes wait for a majority")
+            raise invalid("acks", "requires an eventual write; a strong write always waits for a majority")
         if not _is_whole(acks) or not 1 <= acks < 1 << 32:
             raise invalid("acks", f"{quoted(acks)} is not a whole number of replicas, 1 or more")
         request.acks = acks

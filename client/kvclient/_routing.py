@@ -1,13 +1,11 @@
-"""Which node an operation goes to.
-
-Owns the client's copy of the shard map, with leaders as last heard, and the choice. Never sends; `now` is monotonic seconds.
+"""Chooses the node for each operation, from the client's copy of the cluster map. Times are monotonic.
 
 Invariants:
-- A wrong or old map costs a hop, never correctness: any node takes any request.
-- The addresses that the user gave stay ways in for ever. Those that nodes advertise are better ones, once they have answered:
-  behind a forwarded port, a tunnel or a load balancer they may lead nowhere.
-- The map is replaced whole, never to one of an older epoch; a leader's name is replaced by single assignments. Callers on
-  several threads therefore need no lock.
+- An outdated map costs an extra hop but never correctness, because any node accepts any request.
+- The seed addresses always remain candidates. An advertised address is used only after it has responded,
+  because it may be unreachable behind port forwarding, a tunnel or a load balancer.
+- The map is replaced as a whole and never by an older epoch, and a leader is updated by a single assignment.
+  Threads therefore need no lock.
 """
 
 from __future__ import annotations
@@ -18,25 +16,25 @@ from collections.abc import Sequence
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient._health import Health
 from kvclient._requests import Call
-from kvclient._status import CONNECT_FAILED, CONNECTION_LOST
 from kvclient.errors import KvError
 from kvcommon.hashing import KEY_HASH, shard_of
+from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST
 
 UNHEALTHY_REASONS = frozenset(
     (CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT")
 )
-"""Failures that say something about the node, not about the operation."""
+"""The failures that indicate a problem of the node and not of the operation."""
 REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(
     ("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN", "SESSION_LOST")
 )
-"""Failures that say that the map may be old."""
+"""The failures that indicate that the map may be outdated."""
 STALLED_S_MIN = 0.25
-"""A node that did not answer for less than that is not to blame: the caller was in a hurry."""
+"""A timeout shorter than this does not count against the node."""
 _DOWN = (message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_INACTIVE)
 
 
 class ShardMap:
-    """One topology, with addresses instead of names."""
+    """A cluster map in which node names are resolved to addresses."""
 
     __slots__ = ("address_of", "directories", "down", "epoch", "leaders", "nodes", "replicas", "terms")
 
@@ -45,8 +43,8 @@ class ShardMap:
         self.address_of = {member.name: member.address for member in topology.members if member.address}
         self.nodes = tuple(self.address_of.values())
         self.directories = frozenset(member.uid for member in topology.members if member.uid)
-        """Identities of the members' data."""
-        # (A member that is being replaced shares its address with its successor.)
+        """The unique ids of the members' data directories."""
+        # A member that is being replaced shares its address with its successor.
         up = {member.address for member in topology.members if member.state not in _DOWN}
         self.down = tuple(address for address in self.nodes if address not in up)
         known = sorted(topology.shards, key=lambda placement: placement.shard)
@@ -64,16 +62,16 @@ class ShardMap:
 
     @property
     def shards(self) -> int:
-        """How many; 0: keys cannot be routed by this client (another hash), any node takes them."""
+        """The number of shards, or 0 if the client does not know the cluster's key hash and cannot route."""
         return len(self.leaders)
 
     def is_of_another_cluster(self, other: ShardMap) -> bool:
-        """Whether no member has the data that it had: the cluster was made anew, and counts from the beginning."""
+        """Return True if the maps share no data directory. The cluster was then recreated, with new epochs."""
         return bool(self.directories and other.directories) and self.directories.isdisjoint(other.directories)
 
 
 class Router:
-    """Chooses nodes and learns from what comes back."""
+    """Chooses nodes, and learns about leaders and failures from responses."""
 
     def __init__(self, endpoints: Sequence[str], rng: random.Random) -> None:
         self.endpoints = tuple(endpoints)
@@ -82,47 +80,48 @@ class Router:
 
     @property
     def nodes(self) -> tuple[str, ...]:
-        """All known addresses: the map's, then those that the user gave."""
+        """All known addresses: those in the map, then the remaining seeds."""
         shard_map = self.map
         if shard_map is None:
             return self.endpoints
         return (*shard_map.nodes, *(given for given in self.endpoints if given not in shard_map.nodes))
 
-    def node_for(self, call: Call, now: float, not_this: str | None = None) -> str:
-        """The address to send `call` to; `not_this` just failed it.
+    def node_for(self, call: Call, now: float, avoid: str | None = None) -> str:
+        """Return the address to which to send `call`. `avoid` is the node at which it has just failed.
 
-        1. Strong, leader known and usable: the leader.
-        2. Strong otherwise: another replica, which forwards, or knows the new leader.
-        3. Any other level: the nearest usable replica.
-        4. No usable replica, not about keys of one shard, or no map: the nearest usable address of all.
-        5. None is usable: the one that failed the longest ago.
+        In order of preference:
+
+        1. For a strong operation, the leader if it is known and usable.
+        2. The nearest usable replica, which forwards the operation if necessary.
+        3. The nearest usable node.
+        4. The failed node that is due for a probe first.
         """
         shard_map = self.map
         if shard_map is not None and call.anchor is not None and shard_map.leaders:
             shard = shard_of(call.anchor, shard_map.shards)
             if call.strong:
                 leader = shard_map.leaders[shard]
-                if leader is not None and leader != not_this and self.health.is_usable(leader, now):
+                if leader is not None and leader != avoid and self.health.is_usable(leader, now):
                     return leader
-            replica = self.health.nearest(shard_map.replicas[shard], now, not_this)
+            replica = self.health.nearest(shard_map.replicas[shard], now, avoid)
             if replica is not None:
                 return replica
-        return self.nearest(now, not_this)
+        return self.nearest(now, avoid)
 
-    def nearest(self, now: float, not_this: str | None = None) -> str:
-        """The nearest usable address of all, or the least hopeless one."""
+    def nearest(self, now: float, avoid: str | None = None) -> str:
+        """Return the nearest usable node, or else the failed node that is due for a probe first."""
         nodes = self.nodes
-        return self.health.nearest(nodes, now, not_this) or self.health.next_to_probe(nodes, not_this)
+        return self.health.nearest(nodes, now, avoid) or self.health.next_to_probe(nodes, avoid)
 
     def shard_for(self, call: Call) -> int | None:
-        """The shard that takes `call`; None: any node does, or it is not known."""
+        """Return the shard of `call`, or None if it has none or the shard is unknown."""
         shard_map = self.map
         if shard_map is None or call.anchor is None or not shard_map.leaders:
             return None
         return shard_of(call.anchor, shard_map.shards)
 
     def load(self, topology: cluster_pb2.TopologyResponse, now: float) -> bool:
-        """Take a newer map. False: it was older than ours, or empty. A shard's leader of an older term is not taken."""
+        """Install a map, but keep known leaders of newer terms. Return False if it is outdated or empty."""
         new = ShardMap(topology)
         old = self.map
         if not new.nodes:
@@ -144,8 +143,7 @@ class Router:
         return True
 
     def on_served(self, served: kv_pb2.Served) -> bool:
-        """Learn from an answer who leads. True: the map is old, as that node knows a later one or is a stranger to it, or a
-        leader is gone."""
+        """Update a shard's leader from a response. Return True if the map should be refreshed."""
         shard_map = self.map
         if shard_map is None or served.shard >= len(shard_map.leaders) or not served.node:
             return False
@@ -161,7 +159,7 @@ class Router:
         return served.epoch > shard_map.epoch
 
     def on_error(self, call: Call, node: str, error: KvError, now: float, waited_s: float) -> bool:
-        """Learn from a failure after `waited_s` seconds. True: the map should be refreshed."""
+        """Record a failure after `waited_s` seconds. Return True if the map should be refreshed."""
         reason = error.reason
         cause = getattr(error, "cause", None)
         if cause is not None:

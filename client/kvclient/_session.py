@@ -1,10 +1,9 @@
-"""A session's token: what the caller has written and seen, as the servers put it.
+"""Maintains a session's token, which covers everything that the session has written and read.
 
-Owns the tokens of answers whose successor is not here yet. Tokens are opaque, but for one law that `kvapi.v1` sessions keep:
-two tokens written one after the other are their union. A server merges the token of a request into the one it answers with,
-so an answer's token replaces the one that was sent; only operations that overlap leave more than one.
+Tokens are opaque, except that the concatenation of two tokens is their union. A server merges the request's
+token into the response's, which therefore replaces it. Only concurrent operations leave several parts.
 
-Invariant: everything that any answer of this session covered is covered by the next request's token.
+Invariant: the next request's token covers everything that any response of this session has covered.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Iterable
 
 
 class SessionToken:
-    """The tokens to send with the next operation. Not locked: one thread or task at a time."""
+    """The parts of a session's token. Not thread-safe."""
 
     __slots__ = ("_parts",)
 
@@ -21,15 +20,15 @@ class SessionToken:
         self._parts: dict[bytes, None] = {token: None} if token else {}
 
     def current(self) -> bytes:
-        """What to send: for operations one after the other, the latest token received, as it is."""
+        """Return the token for the next request."""
         return b"".join(self._parts)
 
     def parts(self) -> tuple[bytes, ...]:
-        """The tokens that `current` joins: give them back to `on_answer`."""
+        """Return the parts that `current` concatenates, to be passed to `on_response` later."""
         return tuple(self._parts)
 
     def on_response(self, sent: tuple[bytes, ...], received: Iterable[bytes]) -> None:
-        """An answer's tokens (one, or one a shard) cover those that its request carried. Empty ones say nothing."""
+        """Replace the parts that a request carried by its response's tokens, unless those are all empty."""
         arrived = [token for token in received if token]
         if not arrived:
             return

@@ -1,9 +1,10 @@
-"""Remembers where in each shard's log a session has read, so that a watch can start early enough to miss nothing.
+"""Records where in each shard's log a session has read, so that its watches miss no change.
 
-A session token holds the newest position of each shard. A watch needs the oldest position at which the session's knowledge of
-the watched keys was current.
+A session token holds the newest position of each shard. A watch needs the oldest position at which the
+session's knowledge of the watched keys was current.
 
-Invariant: for every key that the session has read or written, a watch starts no later than the latest such operation.
+Invariant: for every key that the session has read or written, a watch starts no later than the latest such
+operation.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._requests import DELETE, GET, GET_RESERVED, INCREMENT, PUT, RANGE, TXN, TXN_READ_ONLY, Call
 
 READS_MAX = 1_024
-"""Beyond this, the oldest reads are remembered as reads of all keys. That starts some watches earlier than needed."""
+"""Beyond this number, the oldest reads count as reads of all keys. Some watches then start too early."""
 
 Positions = dict[int, int]
 """Log indexes by shard."""
@@ -57,22 +58,23 @@ class Span(NamedTuple):
 class _Read(NamedTuple):
     positions: Positions
     is_full: bool
-    """Whether it returned the values of all keys, apart from those on later pages. A count or a comparison does not."""
+    """True if the read returned the values of all its keys, apart from later pages. A count does not."""
 
 
 class SessionReads:
     """The reads of one session, the latest last. Not thread-safe.
 
     Args:
-        token: The token from which the session continues. It does not say which keys were read, so it stands for all keys.
+        token: The token from which the session continues. It names no keys, so it counts as a read of all
+            keys.
     """
 
     def __init__(self, token: bytes) -> None:
         self._reads: dict[tuple[Span, bytes], _Read] = {}
-        """By span and the token of the next page, which is empty for a finished read."""
+        """The reads by span and by the token of their next page, which is empty for a finished read."""
         self._floor: Positions = {}
         for position in _positions_of(token):
-            # A watch's token may lie inside a log entry. Only the entry before that has been seen completely.
+            # A watch's token may lie inside a log entry. Only the previous entry has been seen completely.
             _lower(self._floor, {position.shard: max(0, position.revision - bool(position.ordinal))})
         self._newest = dict(self._floor)
 
@@ -88,7 +90,7 @@ class SessionReads:
                 Span.of_key(request.key), _Read({response.served.shard: response.served.revision}, True)
             )
         elif call.method is PUT or call.method is DELETE or call.method is INCREMENT:
-            # A strong write's response may be sent when later entries have been applied, so its own revision counts.
+            # A strong write's response may be sent after later entries, so its own revision counts.
             key = response.key if call.method is PUT and request.sequential else request.key
             position = response.revision or response.served.revision
             self._add(Span.of_key(key), _Read({response.served.shard: position}, call.strong))
@@ -112,7 +114,10 @@ class SessionReads:
         return kv_pb2.SessionToken(positions=positions).SerializeToString() if positions else token
 
     def oldest_token(self) -> bytes:
-        """Return a token of the oldest reads. Servers take the newest position of a shard, so appending it changes no read."""
+        """Return a token of the oldest reads.
+
+        Appending it affects no read, as servers use the newest position.
+        """
         oldest = dict(self._floor)
         for read in self._reads.values():
             _lower(oldest, read.positions)
@@ -172,5 +177,5 @@ def _positions_of(token: bytes) -> list[kv_pb2.SessionPosition]:
     try:
         positions: Iterable[kv_pb2.SessionPosition] = kv_pb2.SessionToken.FromString(token).positions
     except DecodeError:
-        return []  # The server refuses such a token with a proper error.
+        return []  # The server rejects such a token with a proper error.
     return list(positions)

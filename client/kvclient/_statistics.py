@@ -1,11 +1,9 @@
-"""What became of every operation of a client, counted.
+"""Counts a client's operations and their latencies by operation, consistency level and outcome.
 
-Owns the counts, by operation, consistency and outcome. Never samples, never sends.
+Completed operations are buffered and counted a few hundred at a time. That costs half as much as counting
+each one, and threads need no lock to append to the buffer.
 
-An operation that ends is noted, and notes are counted some hundred at a time: in a loop, with everything at hand, that costs
-half as much as one by one between calls, and threads need no lock to take a note.
-
-Invariant: an operation is counted once, when its caller gets its outcome or leaves.
+Invariant: an operation is counted once, when it completes or its caller is cancelled.
 """
 
 from __future__ import annotations
@@ -15,16 +13,16 @@ import time
 from collections import deque
 
 from kvclient._requests import Call
-from kvclient._status import outcome_of
 from kvclient.types import Consistency, OperationStatistics, Statistics
 from kvcommon.histogram import Histogram
+from kvcommon.status import outcome_of
 
 NOTED_MAX = 256
-"""Notes that wait to be counted, a tenth of a millisecond's work."""
+"""The size of the buffer. Counting it takes about 0.1 ms."""
 
 
 class _Series:
-    """One kind of operation at one level."""
+    """The counts of one kind of operation at one consistency level."""
 
     __slots__ = ("attempts", "outcomes", "queue")
 
@@ -35,31 +33,31 @@ class _Series:
 
 
 class Counters:
-    """Counts. Any thread may call anything."""
+    """The statistics of one client. Thread-safe."""
 
     def __init__(self) -> None:
         self._since = time.time()
-        self._noted: deque[tuple[str, Consistency | None, str, float, int, float]] = deque()
-        """Operation, level, outcome, duration and attempts; seconds in the queue."""
+        self._buffer: deque[tuple[str, Consistency | None, str, float, int, float]] = deque()
+        """The operation, level, outcome, duration, attempts and queue time of each uncounted operation."""
         self._mutex = threading.Lock()
-        """For `_series`."""
+        """Guards `_series`."""
         self._series: dict[tuple[str, Consistency | None], _Series] = {}
 
     def count(self, call: Call, error: BaseException | None) -> None:
-        """`call` ended now, well or with `error`."""
+        """Record that `call` has just completed, with `error` if it failed."""
         outcome = "OK" if error is None else outcome_of(error)
         duration_s = time.monotonic() - call.started
-        self._noted.append(
+        self._buffer.append(
             (call.method.name, call.consistency, outcome, duration_s, call.attempts, call.queued_s)
         )
-        if len(self._noted) >= NOTED_MAX:
+        if len(self._buffer) >= NOTED_MAX:
             with self._mutex:
-                self._count_noted()
+                self._flush()
 
     def statistics(self) -> Statistics:
-        """All of it until now, as a copy."""
+        """Return a snapshot of all counts."""
         with self._mutex:
-            self._count_noted()
+            self._flush()
             operations = tuple(
                 OperationStatistics(
                     name.lower(),
@@ -74,9 +72,9 @@ class Counters:
             )
         return Statistics(self._since, time.time(), operations)
 
-    def _count_noted(self) -> None:
-        for _ in range(len(self._noted)):
-            name, consistency, outcome, duration_s, attempts, queued_s = self._noted.popleft()
+    def _flush(self) -> None:
+        for _ in range(len(self._buffer)):
+            name, consistency, outcome, duration_s, attempts, queued_s = self._buffer.popleft()
             series = self._series.get((name, consistency))
             if series is None:
                 series = self._series[name, consistency] = _Series()

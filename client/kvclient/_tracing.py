@@ -1,22 +1,21 @@
-"""OpenTelemetry: where the time of an operation went, and W3C Trace Context for the nodes.
+"""Creates the client's OpenTelemetry spans, and propagates W3C Trace Context to the nodes.
 
-Owns the spans, their times, and the names of their attributes (semantic conventions for databases and RPC, current names).
-Depends on the API alone: without an SDK, or for a trace that is not sampled, an operation costs one check.
+Attribute names follow the semantic conventions for databases and RPC. Only the OpenTelemetry API is required,
+and without an SDK an operation costs one check.
 
-A recorded operation is a CLIENT span; below it are the stages of its attempts, INTERNAL spans without gaps, each from where the
-one before it ended:
+A traced operation is a CLIENT span. Its children are the stages of its attempts, which have no gaps:
 
-    client.open    the first operation of a client waits for the map of the cluster
-    client.queue   until it leaves: it is routed, then it waits for a slot of the node's lane
-    client.call    from leaving to the answer; the node's spans are its children
-    client.resume  the answer of a coalesced operation is here, its caller has not gone on yet: the process is busy
-    client.pause   before another attempt
+- client.discover: The client waits for its first cluster map.
+- client.queue: The operation waits for admission, is routed, and waits for an RPC slot.
+- client.call: The RPC is in flight. The node's spans are its children.
+- client.resume: The response of a batched operation has arrived, but its caller has not resumed yet.
+- client.backoff: The operation waits before a retry.
 
-An RPC that carries several operations has a CLIENT span "Batch", linked to those that are recorded. A batch of the user's is
-one recorded operation with as many `client.call` as RPCs took part of it, so its stages may overlap.
+An RPC with several operations has a CLIENT span "Batch", which links to the traced ones. An application's
+batch is one operation with a `client.call` for each of its RPCs, so its stages may overlap.
 
-Times are read from the monotonic clock; one offset for all spans of an operation makes them wall-clock times, so that no step
-of that clock shows in a duration.
+Times come from the monotonic clock. All spans of an operation share one offset to the wall clock, so that a
+step of the wall clock does not distort a duration.
 """
 
 from __future__ import annotations
@@ -35,29 +34,29 @@ from opentelemetry.util.types import AttributeValue
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import BATCH, Call, Method
-from kvclient._status import outcome_of
 from kvclient.errors import KvError
 from kvclient.types import Consistency
+from kvcommon.status import outcome_of
 
 Metadata = tuple[tuple[str, str], ...]
 Attributes = dict[str, AttributeValue]
 
 PROVIDER_CHECK_INTERVAL = 64
-"""Operations after which a client that found no tracing set up looks again."""
+"""The number of operations after which a client without a tracer provider checks for one again."""
 OFFSET_S_MAX = 1.0
-"""How old the offset between the clocks may be."""
+"""The maximum age of the cached offset between the monotonic clock and the wall clock."""
 LINKS_MAX = 128
-"""Of one span: what SDKs keep by default. Operations beyond it are found by `kvnode.batch.id`."""
+"""The default limit of SDKs on the links of a span. Further operations are found by `kvnode.batch.id`."""
 
-OPEN = "client.discover"
+DISCOVER = "client.discover"
 QUEUE = "client.queue"
 CALL = "client.call"
 RESUME = "client.resume"
-PAUSE = "client.backoff"
+BACKOFF = "client.backoff"
 
 
 class ServerAttributes:
-    """How spans name the node at "host:port"."""
+    """The span attributes that identify the node at "host:port"."""
 
     __slots__ = ("peer", "server")
 
@@ -68,42 +67,42 @@ class ServerAttributes:
             {"server.port": int(port)} if port.isdecimal() else {}
         )
         self.peer = self.server
-        """The same, with the peer of the connection where it is known: where the host is not a name."""
+        """The attributes of `server`, plus the network peer if the host is an IP address."""
         with contextlib.suppress(ValueError):
             peer = str(ipaddress.ip_address(host))
             self.peer = {**self.server, "network.peer.address": peer, "network.peer.port": int(port)}
 
 
 class Tracing:
-    """Makes spans with one tracer."""
+    """Starts the spans of one client's operations."""
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._provider = tracer_provider
-        self._found: Tracer | None = None
-        self._asked = 0
+        self._cached_tracer: Tracer | None = None
+        self._lookups = 0
         self._offset_ns = 0
         self._offset_until = -math.inf
 
     def start(self, call: Call) -> OperationSpan | None:
-        """The recording of an operation that began; None if it is not recorded."""
+        """Start the span of an operation. Return None if it is not sampled."""
         tracer = self._tracer()
         if tracer is None:
             return None
-        recording = self._record(tracer, call.method, call.consistency, call.started)
-        if recording is not None and call.key is not None:
-            recording.attributes["kvnode.key.size"] = len(call.key)
-        return recording
+        operation = self._record(tracer, call.method, call.consistency, call.started)
+        if operation is not None and call.key is not None:
+            operation.attributes["kvnode.key.size"] = len(call.key)
+        return operation
 
     def start_many(self, calls: Sequence[Call], started: float) -> OperationSpan | None:
-        """The same for a batch of the user's, as one operation."""
+        """Start one span for an application's batch. Return None if it is not sampled."""
         tracer = self._tracer()
         if tracer is None or not calls:
             return None
         levels = {call.consistency for call in calls}
-        recording = self._record(tracer, BATCH, levels.pop() if len(levels) == 1 else None, started)
-        if recording is not None and len(calls) > 1:
-            recording.attributes["db.operation.batch.size"] = len(calls)
-        return recording
+        operation = self._record(tracer, BATCH, levels.pop() if len(levels) == 1 else None, started)
+        if operation is not None and len(calls) > 1:
+            operation.attributes["db.operation.batch.size"] = len(calls)
+        return operation
 
     def _record(
         self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float
@@ -115,67 +114,69 @@ class Tracing:
         span = tracer.start_span(
             method.name,
             kind=SpanKind.CLIENT,
-            attributes=_described(method, consistency),
+            attributes=_base_attributes(method, consistency),
             start_time=offset_ns + int(started * 1e9),
         )
         return OperationSpan(tracer, span, offset_ns, started) if span.is_recording() else None
 
     def _tracer(self) -> Tracer | None:
-        """None: nobody set up tracing (yet; asked again now and then, since asking costs more than the rest)."""
-        if self._found is None:
-            self._asked += 1
-            if self._asked % PROVIDER_CHECK_INTERVAL == 1:
+        """Return the tracer, or None if tracing is not set up.
+
+        The lookup is costly, so it is repeated rarely.
+        """
+        if self._cached_tracer is None:
+            self._lookups += 1
+            if self._lookups % PROVIDER_CHECK_INTERVAL == 1:
                 provider = self._provider or trace.get_tracer_provider()
                 if not isinstance(provider, (trace.ProxyTracerProvider, trace.NoOpTracerProvider)):
-                    self._found = provider.get_tracer("kvclient")
-        return self._found
+                    self._cached_tracer = provider.get_tracer("kvclient")
+        return self._cached_tracer
 
 
 class OperationSpan:
-    """One recorded operation: its span, and the stage that it is in.
+    """The span of one traced operation, and its current stage.
 
-    Its caller drives it, save for `leave` and `answer`, which come from whoever drives the lane. On threads a caller may give
-    up at the moment when its operation leaves: the `client.call` is then never ended, and so not exported.
+    The operation's caller drives it, except for `start_call` and `end_call`, which may run on the thread that
+    sends the batch. If a thread times out just as its operation is sent, that `client.call` is never
+    exported.
     """
 
     __slots__ = (
-        *(
-            "_at",
-            "_attempt",
-            "_attempt_at",
-            "_context",
-            "_offset_ns",
-            "_open",
-            "_paused_by",
-            "_stage",
-            "_tracer",
-        ),
-        *("attributes", "span"),
+        "_at",
+        "_attempt",
+        "_attempt_at",
+        "_context",
+        "_offset_ns",
+        "_open",
+        "_paused_by",
+        "_stage",
+        "_tracer",
+        "attributes",
+        "span",
     )
 
     def __init__(self, tracer: Tracer, span: Span, offset_ns: int, started: float) -> None:
         self.span = span
         self.attributes: Attributes = {}
-        """Attributes that the operation's span gets when it ends."""
+        """The attributes that the span gets when it ends."""
         self._tracer = tracer
         self._context = trace.set_span_in_context(span)
         self._offset_ns = offset_ns
         self._stage = ""
         self._at = self._attempt_at = started
-        """When the last stage ended, and when the attempt began; monotonic seconds."""
+        """The monotonic times at which the last stage ended and at which the attempt began."""
         self._attempt = 1
         self._paused_by = ""
         self._open: set[Span] = set()
-        """The calls under way. Whoever takes one out ends it."""
+        """The spans of the RPCs in flight. The thread that removes a span ends it."""
 
     def start_discovery(self) -> None:
-        """Wait for the map of the cluster."""
+        """Start the stage of waiting for the first cluster map."""
         self.end_stage()
-        self._stage = OPEN
+        self._stage = DISCOVER
 
     def start_attempt(self, attempt: int, shard: int | None) -> None:
-        """Attempt number `attempt` begins, for a key of `shard` if that is known. (The first may have: with the wait for the
-        operation's turn.)"""
+        """Start the queue stage of an attempt, unless the wait for admission has already started it."""
         if self._stage != QUEUE:
             self.end_stage()
             self._attempt = attempt
@@ -184,26 +185,26 @@ class OperationSpan:
         if shard is not None:
             self.attributes["kvnode.shard"] = shard
 
-    def start_call(self, at: float, place: ServerAttributes, facts: Mapping[str, AttributeValue]) -> Span:
-        """The operation leaves for `place`; returns the span of its call."""
+    def start_call(self, at: float, server: ServerAttributes, extra: Mapping[str, AttributeValue]) -> Span:
+        """End the queue stage, and return the span of the RPC to `server`."""
         self._emit(QUEUE, self._attempt_at, at)
         self._at = at
         self._stage = CALL
-        self.attributes |= place.peer
-        described = {"kvnode.stage": CALL, "kvnode.attempt": self._attempt, **place.server, **facts}
-        call = self.start_child(CALL, at, described)
+        self.attributes |= server.peer
+        attributes = {"kvnode.stage": CALL, "kvnode.attempt": self._attempt, **server.server, **extra}
+        call = self.start_child(CALL, at, attributes)
         self._open.add(call)
         return call
 
     def end_call(self, call: Span, at: float, error: BaseException | None) -> None:
-        """The call ended, before its caller goes on; nothing if that one has left already."""
+        """End the span of an RPC before the caller resumes. Do nothing if the caller has already ended it."""
         if self._end_call(call, at, error):
             self._at = at
             if not self._open:
                 self._stage = RESUME
 
     def end_stage(self, error: BaseException | None = None) -> None:
-        """The stage, and with it as a rule the attempt, is over for its caller: well, or with `error`."""
+        """End the current stage and all open RPC spans, with `error` if the attempt failed."""
         now = time.monotonic()
         for call in tuple(self._open):
             self._end_call(call, now, error)
@@ -214,12 +215,12 @@ class OperationSpan:
             self._stage = ""
 
     def start_backoff(self, error: KvError) -> None:
-        """Wait before another attempt, because of `error`."""
-        self._stage = PAUSE
+        """Start the stage of waiting before the retry of `error`."""
+        self._stage = BACKOFF
         self._paused_by = error.reason
 
     def end(self, attempts: int, error: BaseException | None) -> None:
-        """The operation ended, well or with `error`: where its last stage did."""
+        """End the operation's span at the end of its last stage."""
         self.end_stage(error)
         self.attributes["kvnode.attempts"] = attempts
         if error is None:
@@ -234,22 +235,22 @@ class OperationSpan:
         self,
         name: str,
         at: float,
-        described: Attributes,
+        attributes: Attributes,
         kind: SpanKind = SpanKind.INTERNAL,
         links: Sequence[Link] = (),
     ) -> Span:
-        """A child of the operation's span that began at `at`."""
+        """Start a child of the operation's span at the monotonic time `at`."""
         return self._tracer.start_span(
             name,
             context=self._context,
             kind=kind,
-            attributes=described,
+            attributes=attributes,
             links=links,
             start_time=self.wall_ns(at),
         )
 
     def wall_ns(self, at: float) -> int:
-        """Unix nanoseconds of a monotonic time."""
+        """Convert a monotonic time to Unix nanoseconds."""
         return self._offset_ns + int(at * 1e9)
 
     def _end_call(self, call: Span, at: float, error: BaseException | None) -> bool:
@@ -261,77 +262,76 @@ class OperationSpan:
         return True
 
     def _emit(self, stage: str, since: float, until: float, error: BaseException | None = None) -> None:
-        described: Attributes = {"kvnode.stage": stage, "kvnode.attempt": self._attempt}
-        if stage == PAUSE:
-            described["error.type"] = self._paused_by
+        attributes: Attributes = {"kvnode.stage": stage, "kvnode.attempt": self._attempt}
+        if stage == BACKOFF:
+            attributes["error.type"] = self._paused_by
             error = None
-        self._close(self.start_child(stage, since, described), until, error)
+        self._close(self.start_child(stage, since, attributes), until, error)
 
     def _close(self, span: Span, at: float, error: BaseException | None) -> None:
         _end(span, self.wall_ns(at), error)
 
 
 class RpcSpans:
-    """The spans of one RPC that carries queued operations: a `client.call` for each that is recorded, and its own if it is a
-    Batch."""
+    """The spans of one RPC: a `client.call` for each traced operation, and a "Batch" span if it has several."""
 
     def __init__(
-        self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, place: ServerAttributes
+        self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, server: ServerAttributes
     ) -> None:
         self._first = next(iter(indexes))
         self._batch: Span | None = None
         self._legs: list[tuple[OperationSpan, Span, Sequence[int]]] = []
-        """Who, its call, and which of the RPC's operations are its own: several if they are of one batch of the user's."""
+        """For each traced operation: its span, its RPC span, and the indexes of its items in the RPC."""
         common: Attributes = {}
         if size > 1:
-            self._batch = _start_batch(self._first, indexes, size, at, place)
+            self._batch = _start_batch(self._first, indexes, size, at, server)
             common = {
                 "kvnode.batch.id": f"{self._batch.get_span_context().span_id:016x}",
                 "kvnode.batch.size": size,
             }
             self._batch.set_attribute("kvnode.batch.id", common["kvnode.batch.id"])
-        for recording, own in indexes.items():
-            facts = dict(common)
+        for operation, own in indexes.items():
+            extra = dict(common)
             if len(own) > 1:
-                facts["db.operation.batch.size"] = len(own)
+                extra["db.operation.batch.size"] = len(own)
             elif size > 1:
-                facts["kvnode.batch.index"] = own[0]
-            self._legs.append((recording, recording.start_call(at, place, facts), own))
+                extra["kvnode.batch.index"] = own[0]
+            self._legs.append((operation, operation.start_call(at, server, extra), own))
 
     @property
     def metadata(self) -> Metadata | None:
-        """Of the RPC."""
+        """The RPC's trace context as gRPC metadata."""
         return metadata_of(self._batch if self._batch is not None else self._legs[0][1])
 
     def inject(self, request: kv_pb2.BatchRequest) -> None:
-        """Give each recorded operation of the Batch its own trace context."""
+        """Put each traced operation's own trace context into the batch request."""
         for _, call, own in self._legs:
             traceparent = _traceparent(call.get_span_context())
             for index in own:
                 request.operations[index].traceparent = traceparent
 
     def end(self, at: float, error: KvError | None, errors: Sequence[KvError | None]) -> None:
-        """The RPC ended, well or with `error`, and its operations with `errors`."""
+        """End the spans. `error` is that of the RPC, and `errors` are those of its operations."""
         if self._batch is not None:
             self._batch.set_attribute("rpc.response.status_code", "OK" if error is None else error.code.name)
             _end(self._batch, self._first.wall_ns(at), error)
-        for recording, call, own in self._legs:
-            recording.end_call(
+        for operation, call, own in self._legs:
+            operation.end_call(
                 call, at, next((errors[index] for index in own if errors[index] is not None), None)
             )
 
 
-def start_rpc(calls: Sequence[Call], at: float, place: ServerAttributes) -> RpcSpans | None:
-    """One RPC to `place` carries `calls`, from the lane, at `at`. None if none of them is recorded."""
+def start_rpc(calls: Sequence[Call], at: float, server: ServerAttributes) -> RpcSpans | None:
+    """Start the spans of an RPC that carries `calls`. Return None if none of them is traced."""
     indexes: dict[OperationSpan, list[int]] = {}
     for index, call in enumerate(calls):
         if call.span is not None:
             indexes.setdefault(call.span, []).append(index)
-    return RpcSpans(indexes, len(calls), at, place) if indexes else None
+    return RpcSpans(indexes, len(calls), at, server) if indexes else None
 
 
 def metadata_of(span: Span | None) -> Metadata | None:
-    """W3C Trace Context of `span`, or of the caller's current span; None if there is neither."""
+    """Return the W3C Trace Context of `span` or of the current span, or None if there is neither."""
     context = (span or trace.get_current_span()).get_span_context()
     if not context.is_valid:
         return None
@@ -341,37 +341,37 @@ def metadata_of(span: Span | None) -> Metadata | None:
 
 
 def _offset_ns() -> int:
-    """What makes a monotonic time a Unix time. An interruption between the two readings makes it too small, so: the largest."""
+    """Return the offset from monotonic to Unix time. A delay between readings lowers it, so take the maximum."""
     return max(time.time_ns() - time.monotonic_ns() for _ in range(3))
 
 
 def _start_batch(
     first: OperationSpan,
-    recordings: Mapping[OperationSpan, object],
+    operations: Mapping[OperationSpan, object],
     size: int,
     at: float,
-    place: ServerAttributes,
+    server: ServerAttributes,
 ) -> Span:
-    """The span of a Batch, below the first recorded operation in it, linked to all of them."""
-    links = [Link(recording.span.get_span_context()) for recording in list(recordings)[:LINKS_MAX]]
-    described = {**_described(BATCH, None), "db.operation.batch.size": size, **place.peer}
-    if len(recordings) > LINKS_MAX:
-        described["kvnode.batch.unlinked"] = len(recordings) - LINKS_MAX
-    return first.start_child(BATCH.name, at, described, SpanKind.CLIENT, links)
+    """Start the span of a batch RPC as a child of its first traced operation, with links to all of them."""
+    links = [Link(operation.span.get_span_context()) for operation in list(operations)[:LINKS_MAX]]
+    attributes = {**_base_attributes(BATCH, None), "db.operation.batch.size": size, **server.peer}
+    if len(operations) > LINKS_MAX:
+        attributes["kvnode.batch.unlinked"] = len(operations) - LINKS_MAX
+    return first.start_child(BATCH.name, at, attributes, SpanKind.CLIENT, links)
 
 
 @functools.cache
-def _described(method: Method, consistency: Consistency | None) -> Mapping[str, AttributeValue]:
-    """What is known of an operation before it begins."""
-    described: Attributes = {
+def _base_attributes(method: Method, consistency: Consistency | None) -> Mapping[str, AttributeValue]:
+    """Return the attributes of an operation that are known before it starts."""
+    attributes: Attributes = {
         "db.system.name": "kvnode",
         "db.operation.name": method.name,
         "rpc.system.name": "grpc",
         "rpc.method": f"{method.service}/{method.name}",
     }
     if consistency is not None:
-        described["kvnode.consistency"] = consistency.name.lower()
-    return MappingProxyType(described)
+        attributes["kvnode.consistency"] = consistency.name.lower()
+    return MappingProxyType(attributes)
 
 
 def _end(span: Span, end_time: int, error: BaseException | None) -> None:

@@ -1,116 +1,142 @@
-"""What a watch tells: changes, and now and then that some are lost. Times are in seconds."""
+"""The events that a watch delivers: changes of keys, and notices that changes were missed."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
-from kvapi.v1 import kv_pb2
 from kvclient._requests import key_bytes
-from kvclient.types import StrOrBytes, KeyValue, SupersededReason, key_value_from, superseded_reason_from
+from kvclient.types import KeyValue, StrOrBytes, SupersededReason
 from kvcommon.hashing import shard_of
 
 
 class ChangeKind(StrEnum):
-    """What happened to a key; equal to its name in lower case."""
+    """The kind of a change. Each member equals its name in lower case."""
 
     PUT = "put"
     DELETE = "delete"
     SUPERSEDED = "superseded"
-    """An eventual write took no effect: nothing has changed."""
+    """An eventual write took no effect, so the key has not changed."""
 
 
 class ChangeCause(StrEnum):
-    """What made a change; in the protocol's order."""
+    """The cause of a change. The members are in the order of their numbers in the wire protocol."""
 
     SNAPSHOT = "snapshot"
-    """It is a row of a snapshot or a resync: the key holds this, since whenever."""
+    """The event is part of a snapshot or a resync. It reports the current value and not a new write."""
     WRITE = "write"
     TRANSACTION = "transaction"
     EVENTUAL = "eventual"
     EXPIRED = "expired"
-    """The key's time was over, or its lease's."""
+    """The key's TTL or its lease has expired."""
     REVOKED = "revoked"
 
 
-class DeliveryLatency(NamedTuple):
-    """Where a change spent its time. Each part is measured on one clock; the ways over the network to and from clients are in
-    none. Changes that came together have the parts of the first."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeliveryLatency:
+    """The time that a change took to reach the application, by stage and in seconds.
+
+    Each stage is measured on a single clock, so the network time between clients and nodes is not included.
+    Changes that arrive in one response all report the values of the first.
+    """
 
     commit: float
-    """From its way to the serving replica's disk until it was applied there; 0: not known."""
+    """The time from the start of the serving replica's WAL write until it applied the change, or 0."""
     commit_node: str
-    """Whose disk completed the majority; empty where a follower serves the watch."""
+    """The node whose acknowledgement completed the majority. It is empty if a follower serves the watch."""
     node: float
-    """From then until the node sent it, as far as that was up to the node."""
+    """The time from applying the change until the node sent it, without waiting for the application."""
     consumer: float
-    """While the consumer did not read, on the node and in this process."""
+    """The time for which the change waited for the application to read, on the node and in this process."""
 
     @property
     def total(self) -> float:
-        """All together."""
+        """The sum of all stages."""
         return self.commit + self.node + self.consumer
 
 
-class Change(NamedTuple):
-    """One write of one key."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """One write of one key, as a watch reports it."""
 
     kind: ChangeKind
+    """The kind of the write."""
     kv: KeyValue
-    """The key with what it holds now; of a deletion: without a value; of a superseded write: what it would have held."""
+    """The key with its new value. A delete has no value, and a superseded write has the rejected value."""
     previous: KeyValue | None
-    """With `previous=True`: what it held before, if it existed."""
+    """The key before the change, if it existed and the watch has `with_previous=True`."""
     cause: ChangeCause
+    """The cause of the change."""
     shard: int
+    """The number of the key's shard."""
     revision: int
-    """Log index of the entry that made it take effect; 0: it is tentative."""
+    """The log index at which the change took effect, or 0 if the change is tentative."""
     txn_continues: bool
-    """The same entry has another change for this watch: a transaction's changes of one shard end with one that is false."""
+    """True if the same log entry has another change for this watch, as in a transaction."""
     transaction_id: str
-    """Of a transaction over several shards."""
+    """The id of the transaction, if it spans several shards."""
     operation_id: str
-    """Of an eventual write."""
+    """The id of the write, if it was eventual."""
     reason: SupersededReason
+    """The reason why a superseded write took no effect."""
     traceparent: str
-    """W3C Trace Context of the write, if it had any."""
+    """The W3C Trace Context of the write, if it had one."""
     node: str
-    """Who told it."""
+    """The name of the node that delivered this event."""
     delay: DeliveryLatency
+    """The time that the change took to arrive."""
 
     @property
     def key(self) -> bytes:
-        """Which one."""
+        """The key that was written."""
         return self.kv.key
 
     @property
     def value(self) -> bytes:
-        """Empty of a deletion, and with `keys_only`."""
+        """The new value. It is empty for a delete, and if the watch has `keys_only=True`."""
         return self.kv.value
 
     @property
     def text(self) -> str:
-        """The value as UTF-8 text. Raises `UnicodeDecodeError`."""
+        """The new value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
         return self.kv.text
 
     def json(self) -> Any:
-        """What the value says as JSON. Raises `InvalidJson`."""
+        """Decode the new value as JSON.
+
+        Returns:
+            The decoded document.
+
+        Raises:
+            InvalidJson: The value is not valid JSON.
+        """
         return self.kv.json()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Resync:
-    """The watch was so far behind in a shard that no replica remembered its changes. What is different there has just come as
-    puts; what was deleted meanwhile, `is_gone` tells."""
+    """A notice that the watch has missed changes in a shard, because no replica had them any more.
+
+    The keys that differ were delivered as puts just before this event. Use `is_gone` to find the deleted keys.
+    """
 
     shard: int
+    """The number of the shard."""
     shards: int
-    """Of the cluster."""
+    """The number of shards in the cluster."""
     keys: frozenset[bytes] = field(repr=False)
     """All watched keys that exist in the shard."""
 
     def is_gone(self, key: StrOrBytes) -> bool:
-        """Whether a watched key belongs to that shard and does not exist."""
+        """Check whether a key was deleted while the watch missed changes.
+
+        Args:
+            key: A watched key that the application knows.
+
+        Returns:
+            True if the key belongs to this shard and does not exist.
+        """
         raw = key_bytes(key)
         return shard_of(raw, self.shards) == self.shard and raw not in self.keys
 
@@ -118,36 +144,6 @@ class Resync:
 
         def __getattr__(self, name: str) -> Any:
             raise AttributeError(
-                f"a Resync has no {name!r}: the watch has missed changes. Handle `isinstance(change, kvclient.Resync)`, or use "
-                "kv.mirror, which does"
+                f"a Resync has no {name!r}: the watch has missed changes. "
+                "Handle `isinstance(change, kvclient.Resync)`, or use kv.mirror, which does that for you"
             )
-
-
-_KINDS = dict(enumerate(ChangeKind, 1))
-_CAUSES = dict(enumerate(ChangeCause))
-
-
-def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float) -> Change:
-    """Decode an event of a response that came so many seconds ago."""
-    served = response.served
-    blocked_s = response.blocked_us / 1e6
-    return Change(
-        _KINDS[event.kind],
-        key_value_from(event.item),
-        key_value_from(event.previous) if event.HasField("previous") else None,
-        _CAUSES.get(event.cause, ChangeCause.WRITE),
-        served.shard,
-        event.place,
-        event.more,
-        event.transaction_id,
-        event.operation_id,
-        superseded_reason_from(event.reason),
-        event.traceparent,
-        served.node,
-        DeliveryLatency(
-            response.commit_us / 1e6,
-            response.commit_node,
-            response.waited_us / 1e6 - blocked_s,
-            blocked_s + unread_s,
-        ),
-    )

@@ -1,23 +1,23 @@
-"""What callers give and get: consistency levels and results.
+"""The argument types, consistency levels and results of the SDK.
 
-Owns the shapes and their decoding from `kvapi.v1` messages. Results are immutable tuples with names; times are in seconds.
+Results are immutable, and their fields are accessed by name. Durations are in seconds.
 """
 
 from __future__ import annotations
 
 import enum
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from datetime import timedelta
+from typing import Any, Literal
 
-from kvapi.v1 import kv_pb2
-from kvclient.errors import InternalError, InvalidArgument, InvalidJson
+from kvclient.errors import InvalidJson
 from kvcommon.histogram import Histogram, merged
 
 
-class _Named(enum.IntEnum):
-    """A number of the protocol that prints as its name."""
+class _ProtocolEnum(enum.IntEnum):
+    """An enum that has the numbers of the wire protocol and prints as its name."""
 
     def __str__(self) -> str:
         return self.name
@@ -26,21 +26,21 @@ class _Named(enum.IntEnum):
         return format(self.name, spec)
 
 
-class Consistency(_Named):
-    """What a request demands; the numbers are the protocol's."""
+class Consistency(_ProtocolEnum):
+    """The consistency level of an operation."""
 
     EVENTUAL = 1
-    """Writes: durable on one replica, then replicated in the background. Reads: what the replica has."""
+    """A write is durable on one replica and is replicated later. A read returns any replica's state."""
     STRONG = 2
-    """Linearizable."""
+    """The operation is linearizable."""
     SESSION = 3
-    """Reads only: read your writes, and never go back."""
+    """A read sees the session's own writes, and is never older than the session's earlier reads."""
     BOUNDED = 4
-    """Reads only: at most `max_staleness` behind."""
+    """A read lags the leader by at most `max_staleness`."""
 
 
-class ReplicaRole(_Named):
-    """The part a node plays in a shard; the numbers are the protocol's."""
+class ReplicaRole(_ProtocolEnum):
+    """The Raft role of a node in a shard."""
 
     UNSPECIFIED = 0
     FOLLOWER = 1
@@ -49,24 +49,24 @@ class ReplicaRole(_Named):
     LEARNER = 4
 
 
-class WriteState(_Named):
-    """Where an eventual write is on its way into its shard's log; the numbers are the protocol's."""
+class WriteState(_ProtocolEnum):
+    """The progress of an eventual write towards its shard's log."""
 
     UNSPECIFIED = 0
     PENDING = 1
-    """Durable on at least one replica; no place in the log yet."""
+    """The write is durable on at least one replica, but is not in the log yet."""
     APPLIED = 2
-    """Took effect."""
+    """The write took effect."""
     SUPERSEDED = 3
-    """Took no effect: something newer was there."""
+    """The write took no effect, because the key had a newer write."""
     SETTLED = 4
-    """In the log, so long ago that whether it was superseded is no longer kept."""
+    """The write is in the log, but too old for the node to know whether it was applied or superseded."""
     UNKNOWN = 5
-    """Never seen by the node that answered."""
+    """The responding node has never seen the write."""
 
 
-class SupersededReason(_Named):
-    """Why an eventual write took no effect; the numbers are the protocol's."""
+class SupersededReason(_ProtocolEnum):
+    """The reason why an eventual write took no effect."""
 
     NONE = 0
     STRONG_WRITE = 1
@@ -76,391 +76,318 @@ class SupersededReason(_Named):
 
 
 WriteConsistency = Consistency | Literal["strong", "eventual"]
-"""A level of writes, or its name."""
+"""A consistency level for writes, or its name."""
 ConsistencyLike = Consistency | Literal["strong", "eventual", "session", "bounded"]
-"""Any level, or its name."""
+"""A consistency level for reads, or its name."""
 StrOrBytes = bytes | str
-"""Keys and values; text is sent as UTF-8."""
-
-_BY_NAME: dict[str, Consistency] = {level.name.lower(): level for level in Consistency}
-
-
-def consistency_of(level: ConsistencyLike) -> Consistency:
-    """The level that `level` names. Raises `InvalidArgument`."""
-    if isinstance(level, Consistency):
-        return level
-    found = _BY_NAME.get(level.lower()) if isinstance(level, str) else None
-    if found is None:
-        message = f"consistency: {level!r} is not a consistency level; expected strong, eventual, session or bounded"
-        raise InvalidArgument(message, metadata={"field": "consistency"})
-    return found
+"""A key or a value. A str is encoded as UTF-8."""
+Duration = float | timedelta
+"""A number of seconds, or a timedelta."""
 
 
-class Served(NamedTuple):
-    """What was served, and by whom."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Served:
+    """Describes the replica that served a request, and the state that it served."""
 
     node: str
-    """Name of the node."""
+    """The name of the node."""
     role: ReplicaRole
-    """Its role in the shard at that moment."""
+    """The node's role in the shard at that moment."""
     consistency: Consistency | None
-    """What was really served; never weaker than asked."""
+    """The level that was provided, which is never weaker than the requested one."""
     shard: int
+    """The number of the shard."""
     revision: int
-    """The shard's log index that was applied."""
+    """The last log index that the replica had applied."""
     hlc: int
     """The node's hybrid logical clock: Unix milliseconds << 16 | counter."""
     staleness: float | None
-    """Seconds that the state was at most behind the leader; None: no bound is known."""
+    """An upper bound on the replica's lag behind the leader in seconds, or None if no bound is known."""
 
 
-class Value(NamedTuple):
-    """What a key holds."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeyValue:
+    """A key with its value and metadata, as ranges, watches and mirrors return it."""
 
+    key: bytes
+    """The key."""
     value: bytes
+    """The value. It is empty if the request had `keys_only=True`."""
     revision: int
-    """Log index of the key's last write: what compare-and-set compares."""
+    """The log index of the key's last write. Compare-and-set compares this number."""
     create_revision: int
-    """Log index of the write that created the key."""
+    """The log index of the write that created the key."""
     version: int
-    """Writes since the key was created, from 1."""
+    """The number of writes since the key was created, starting at 1."""
     hlc: int
-    """Hybrid logical clock of the last write."""
+    """The hybrid logical clock timestamp of the last write."""
     tentative: bool
-    """From an eventual write that has no place in the log yet: it may still be superseded."""
-    served: Served
-    key: bytes = b""
+    """True if the value comes from an eventual write that is not in the log yet and may be superseded."""
     ttl_remaining: float | None = None
-    """Seconds that are left of its time, or its lease's; None: it stays."""
+    """The seconds until the key or its lease expires. None if it does not expire, and in watch events."""
     lease: int = 0
+    """The id of the key's lease, or 0."""
 
     @property
     def text(self) -> str:
-        """The value as UTF-8 text. Raises `UnicodeDecodeError`."""
+        """The value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
         return self.value.decode()
 
     def json(self) -> Any:
-        """What the value says as JSON. Raises `InvalidJson`."""
-        return _json(self.key, self.value)
+        """Decode the value as JSON.
+
+        Returns:
+            The decoded document.
+
+        Raises:
+            InvalidJson: The value is not valid JSON.
+        """
+        return _decode_json(self.key, self.value)
 
 
-class GetResult(NamedTuple):
-    """A read's answer, also where there is no value. It is true if the key exists."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Value:
+    """The result of `get`: a key with its value and metadata, and the replica that served it."""
+
+    key: bytes
+    """The key."""
+    value: bytes
+    """The value."""
+    revision: int
+    """The log index of the key's last write. Compare-and-set compares this number."""
+    create_revision: int
+    """The log index of the write that created the key."""
+    version: int
+    """The number of writes since the key was created, starting at 1."""
+    hlc: int
+    """The hybrid logical clock timestamp of the last write."""
+    tentative: bool
+    """True if the value comes from an eventual write that is not in the log yet and may be superseded."""
+    ttl_remaining: float | None = None
+    """The seconds until the key or its lease expires, or None if it does not expire."""
+    lease: int = 0
+    """The id of the key's lease, or 0."""
+    served: Served
+    """The replica that served the read."""
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8. Raises `UnicodeDecodeError` for other bytes."""
+        return self.value.decode()
+
+    def json(self) -> Any:
+        """Decode the value as JSON.
+
+        Returns:
+            The decoded document.
+
+        Raises:
+            InvalidJson: The value is not valid JSON.
+        """
+        return _decode_json(self.key, self.value)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetResult:
+    """The result of `get_result`. It is true if the key exists."""
 
     value: Value | None
+    """The key's value, or None if the key does not exist."""
     served: Served
+    """The replica that served the read."""
 
     def __bool__(self) -> bool:
         return self.value is not None
 
 
-class KeyValue(NamedTuple):
-    """One key of a range."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RangePage:
+    """One page of a range. It is false if it is empty and no page follows.
 
-    key: bytes
-    value: bytes
-    """Empty with `keys_only`."""
-    revision: int
-    create_revision: int
-    version: int
-    hlc: int
-    tentative: bool
-    ttl_remaining: float | None = None
-    """Seconds that are left of its time, or its lease's; None: it stays, or a watch has told it."""
-    lease: int = 0
-
-    @property
-    def text(self) -> str:
-        """The value as UTF-8 text. Raises `UnicodeDecodeError`."""
-        return self.value.decode()
-
-    def json(self) -> Any:
-        """What the value says as JSON. Raises `InvalidJson`."""
-        return _json(self.key, self.value)
-
-
-class RangePage(NamedTuple):
-    """One page of a range. It is false if it is empty and no page follows: a page of deleted keys is empty, but not the end."""
+    An empty page need not be the last one, because a page can consist of deleted keys.
+    """
 
     items: tuple[KeyValue, ...]
+    """The keys, in the order of the range."""
     next_page_token: bytes
-    """For the next page; empty on the last."""
+    """The `page_token` for the next page. It is empty on the last page."""
     served: tuple[Served, ...]
-    """One for each shard that took part."""
+    """The serving replica of each shard that was read."""
 
     def __bool__(self) -> bool:
         return bool(self.items or self.next_page_token)
 
 
-class PutResult(NamedTuple):
-    """A write's answer."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PutResult:
+    """The result of a put."""
 
     revision: int
-    """Strong: the key's new revision. Eventual: 0, its place in the log is not known yet."""
+    """The key's new revision. It is 0 for an eventual write, which has no log index yet."""
     operation_id: str
-    """Eventual: ask `operation` with it what became of the write. Strong: empty."""
+    """The id of an eventual write, for `write_status`. It is empty for a strong write."""
     acks: int
-    """Eventual: replicas that hold the write durably."""
+    """The number of replicas that have stored an eventual write durably."""
     served: Served
+    """The replica that accepted the write."""
     key: bytes = b""
-    """Of a sequential put: the key that was written."""
+    """The generated key of a put with `sequential=True`."""
 
 
-class DeleteResult(NamedTuple):
-    """A deletion's answer. It is false if the key did not exist. An eventual deletion cannot know that, and is always true."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeleteResult:
+    """The result of a delete. It is false if a strong delete found that the key did not exist."""
 
     found: bool | None
-    """Strong: whether the key existed. Eventual: None."""
+    """True if the key existed. It is None for an eventual delete, which cannot know that."""
     revision: int
-    """Strong: log index of the deletion. Eventual: 0."""
+    """The log index of the delete. It is 0 for an eventual delete."""
     operation_id: str
-    """As in `PutResult`."""
+    """The id of an eventual delete, for `write_status`. It is empty for a strong delete."""
     acks: int
-    """As in `PutResult`."""
+    """The number of replicas that have stored an eventual delete durably."""
     served: Served
+    """The replica that accepted the delete."""
 
     def __bool__(self) -> bool:
         return self.found is not False
 
 
-class IncrementResult(NamedTuple):
-    """An increment's answer. True if something was added."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class IncrementResult:
+    """The result of an increment. It is true if the increment was applied."""
 
     value: int | None
-    """Strong: the number that the key holds now. Eventual: None, since others may be adding elsewhere."""
+    """The key's number after the operation. It is None for an eventual increment."""
     out_of_bounds: bool
-    """Strong: the sum would have been out of bounds, so nothing was added."""
+    """True if nothing was added, because the sum would have violated `min` or `max`."""
     revision: int
-    """Strong: the key's revision. Eventual: 0."""
+    """The key's revision. It is 0 for an eventual increment."""
     operation_id: str
-    """As in `PutResult`."""
+    """The id of an eventual increment, for `write_status`. It is empty for a strong increment."""
     acks: int
-    """As in `PutResult`."""
+    """The number of replicas that have stored an eventual increment durably."""
     served: Served
+    """The replica that accepted the increment."""
 
     def __bool__(self) -> bool:
         return not self.out_of_bounds
 
 
 TxnOpResult = PutResult | DeleteResult | IncrementResult | Value | None | RangePage
-"""The result of one operation of a transaction; None: the key of a get does not exist."""
+"""The result of one operation of a transaction. A `Get` of a missing key yields None."""
 
 
-class TxnResult(NamedTuple):
-    """The answer of a transaction that took place. It is true if all comparisons held."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TxnResult:
+    """The result of a committed transaction. It is true if all comparisons held."""
 
     succeeded: bool
-    """Whether all comparisons held."""
+    """True if all comparisons held and the `then` branch ran, False if the `else_` branch ran."""
     results: tuple[TxnOpResult, ...]
-    """Of the branch that was taken, in the order of its operations."""
+    """The results of the branch that ran, in the order of its operations."""
     transaction_id: str
-    """The transaction's name, where it spans shards; else empty."""
+    """The id of a transaction that spans several shards. It is empty otherwise."""
     served: tuple[Served, ...]
-    """One for each shard that took part. Of single results `served` says only what the answer says there, mostly nothing."""
+    """The serving replica of each participating shard. `served` of the single results is usually blank."""
 
     def __bool__(self) -> bool:
         return self.succeeded
 
 
-class WriteStatus(NamedTuple):
-    """The outcome of an eventual write. It is false if the write was superseded or is unknown; see `state` for the rest."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WriteStatus:
+    """The status of an eventual write. It is false if the write was superseded or is unknown."""
 
     state: WriteState
+    """The progress of the write."""
     revision: int
-    """Applied: its log index. Superseded: its place in the log, where it had no effect."""
+    """The log index of a write that was applied or superseded."""
     reason: SupersededReason
-    """Superseded: why."""
+    """The reason why a superseded write took no effect."""
     superseded_by: int
-    """Superseded: log index of the write that won; 0 when it is no longer known."""
+    """The log index of the write that superseded this one, or 0 if that is no longer known."""
     key: bytes
-    """The write's key, where known."""
+    """The key of the write, if the node knows it."""
     served: Served
+    """The replica that reported the status."""
 
     def __bool__(self) -> bool:
         return self.state in (WriteState.PENDING, WriteState.APPLIED, WriteState.SETTLED)
 
 
-class LeaseStatus(NamedTuple):
-    """A lease that lives, in one shard."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaseStatus:
+    """A live lease in one shard."""
 
     id: int
+    """The id of the lease, for `revoke_lease`."""
     ttl: float
+    """The seconds for which the lease lives after each renewal."""
     ttl_remaining: float
+    """The seconds until the lease expires unless it is renewed."""
     keys: tuple[bytes, ...]
-    """Its first four."""
+    """The first four keys that are attached to the lease."""
 
 
-class Location(NamedTuple):
-    """Where a key lives."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Location:
+    """The shard and the replicas that store a key."""
 
     shard: int
+    """The number of the shard."""
     leader: str
-    """ "host:port"; empty while there is none."""
+    """The leader's "host:port". It is empty while the shard has no leader."""
     replicas: tuple[str, ...]
-    """ "host:port" of each, the leader's too."""
+    """The "host:port" of each replica, including the leader."""
     epoch: int
-    """Of the shard map this comes from."""
+    """The epoch of the cluster map that this information comes from."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OperationStatistics:
-    """What became of one kind of operation, at one consistency level. Durations are in microseconds."""
+    """The counts and latencies of one kind of operation at one consistency level, in microseconds."""
 
     operation: str
-    """As "put"; a page of a range, and a count, is a "range"."""
+    """The name of the operation, such as "put". Range pages and counts are both named "range"."""
     consistency: Consistency | None
-    """As asked; None: the operation has none."""
+    """The requested level, or None if the operation has none."""
     outcomes: Mapping[str, Histogram]
-    """How long operations took, all attempts together, by how they ended: "OK", the reason of an error as COMPARE_FAILED, or
-    what interrupted the caller, as CancelledError."""
+    """The latencies, including retries, by outcome.
+
+    An outcome is "OK", the reason of an error such as "COMPARE_FAILED", or the name of the exception that
+    interrupted the caller, such as "CancelledError".
+    """
     attempts: int
-    """Of all of them: more than `count` where some were tried again."""
+    """The total number of attempts. It exceeds `count` if operations were retried."""
     queue: Histogram
-    """How long those waited in the client that could not leave at once."""
+    """The time spent in the client's queues by the operations that could not be sent at once."""
 
     @property
     def count(self) -> int:
-        """How many have ended."""
+        """The number of completed operations."""
         return sum(histogram.count for histogram in self.outcomes.values())
 
     @property
     def durations(self) -> Histogram:
-        """Of all, however they ended."""
+        """The latencies of all outcomes together."""
         return merged(self.outcomes.values())
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Statistics:
-    """What became of all operations of one client: counted, not sampled."""
+    """The statistics of one client. They cover every operation and are not sampled."""
 
     since: float
-    """When the client was made, Unix seconds."""
+    """The time at which the client was created, in Unix seconds."""
     at: float
-    """When this was read, Unix seconds."""
+    """The time at which the statistics were read, in Unix seconds."""
     operations: tuple[OperationStatistics, ...]
-    """One for each operation and level that was used, sorted by name."""
+    """One entry for each combination of operation and consistency level that was used, sorted by name."""
 
 
-_ROLES = {int(role): role for role in ReplicaRole}
-_STATES = {int(state): state for state in WriteState}
-_REASONS = {int(reason): reason for reason in SupersededReason}
-_LEVELS: dict[int, Consistency | None] = {0: None} | {int(level): level for level in Consistency}
-
-
-def served_from(pb: kv_pb2.Served) -> Served:
-    """Decode; a role or level from a newer server than this client becomes UNSPECIFIED or None."""
-    staleness = pb.staleness_ms / 1e3 if pb.HasField("staleness_ms") else None
-    role = _ROLES.get(pb.role, ReplicaRole.UNSPECIFIED)
-    return Served(pb.node, role, _LEVELS.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness)
-
-
-def get_result_from(pb: kv_pb2.GetResponse, key: bytes) -> GetResult:
-    """Decode the answer to a read of `key`."""
-    value = value_from(pb, key)
-    return GetResult(value, served_from(pb.served) if value is None else value.served)
-
-
-def value_from(pb: kv_pb2.GetResponse, key: bytes) -> Value | None:
-    """Decode the answer to a read of `key`, without what was served where there is no value."""
-    if not pb.found:
-        return None
-    return Value(
-        pb.value,
-        pb.revision,
-        pb.create_revision,
-        pb.version,
-        pb.hlc,
-        pb.tentative,
-        served_from(pb.served),
-        key,
-        _ttl(pb),
-        pb.lease,
-    )
-
-
-def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
-    """Decode a write's answer."""
-    return PutResult(pb.revision, pb.operation_id, pb.acks, served_from(pb.served), pb.key)
-
-
-def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
-    """Decode a deletion's answer."""
-    return DeleteResult(
-        None if pb.operation_id else pb.found, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
-    )
-
-
-def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
-    """Decode an increment's answer."""
-    value = pb.value if pb.HasField("value") else None
-    return IncrementResult(
-        value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
-    )
-
-
-def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
-    """Decode one key."""
-    return KeyValue(
-        pb.key,
-        pb.value,
-        pb.revision,
-        pb.create_revision,
-        pb.version,
-        pb.hlc,
-        pb.tentative,
-        _ttl(pb),
-        pb.lease,
-    )
-
-
-def superseded_reason_from(number: int) -> SupersededReason:
-    """Decode; a reason from a newer server becomes NONE."""
-    return _REASONS.get(number, SupersededReason.NONE)
-
-
-def range_page_from(pb: kv_pb2.RangeResponse) -> RangePage:
-    """Decode a page."""
-    items = tuple(map(key_value_from, pb.items))
-    return RangePage(items, pb.next_page_token, tuple(served_from(served) for served in pb.served))
-
-
-def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
-    """Decode a transaction's answer; `keys` of the operations of the branch that was taken, empty for those that have none."""
-    results: list[TxnOpResult] = []
-    for index, result in enumerate(pb.results):
-        kind = result.WhichOneof("result")
-        if kind == "get":
-            results.append(value_from(result.get, keys[index]))
-        elif kind in _OF_TXN:
-            results.append(_OF_TXN[kind](getattr(result, kind)))
-        else:
-            raise InternalError("the transaction took place, and its answer has a result of an unknown kind")
-    return TxnResult(
-        pb.succeeded, tuple(results), pb.transaction_id, tuple(served_from(served) for served in pb.served)
-    )
-
-
-def write_status_from(pb: kv_pb2.OperationResponse) -> WriteStatus:
-    """Decode what became of a write; a state or reason from a newer server becomes UNSPECIFIED or NONE."""
-    state = _STATES.get(pb.state, WriteState.UNSPECIFIED)
-    reason = superseded_reason_from(pb.reason)
-    return WriteStatus(state, pb.revision, reason, pb.superseded_by, pb.key, served_from(pb.served))
-
-
-_OF_TXN: dict[str, Callable[[Any], TxnOpResult]] = {
-    "put": put_result_from,
-    "delete": delete_result_from,
-    "increment": increment_result_from,
-    "range": range_page_from,
-}
-
-
-def _ttl(pb: kv_pb2.GetResponse | kv_pb2.KeyValue) -> float | None:
-    return pb.ttl_ms / 1e3 if pb.HasField("ttl_ms") else None
-
-
-def _json(key: bytes, value: bytes) -> Any:
+def _decode_json(key: bytes, value: bytes) -> Any:
     try:
         return json.loads(value)
-    except ValueError as error:  # Also of bytes that are no text.
-        raise InvalidJson(f"the value is no JSON: {error}", key=key or None) from None
+    except ValueError as error:  # This includes UnicodeDecodeError.
+        raise InvalidJson(f"the value is not valid JSON: {error}", key=key or None) from None

@@ -1,7 +1,4 @@
-"""Cluster addresses: `kv://host:port,host:port?timeout=5&transport=kvwire`.
-
-Owns their grammar. Never connects.
-"""
+"""Parses cluster URIs such as `kv://host:port,host:port?timeout=5&transport=kvwire`."""
 
 from __future__ import annotations
 
@@ -21,53 +18,65 @@ MAX_INFLIGHT_DEFAULT = 2
 
 
 class ClusterUri(NamedTuple):
-    """Where to begin, and the client's settings."""
+    """The seed addresses of a cluster and the settings of a client."""
 
     endpoints: tuple[str, ...]
-    """ "host:port" of some nodes; the others are learned from them."""
+    """The "host:port" of some nodes. The client learns the other nodes from them."""
     timeout: float = TIMEOUT_S_DEFAULT
-    """Seconds an operation may take where the call says nothing."""
+    """The default timeout of an operation in seconds."""
     max_inflight: int = MAX_INFLIGHT_DEFAULT
-    """Calls in flight to one node; beyond, operations wait and leave together. More: lower latency for few callers on a fast
-    node, more CPU a call."""
+    """The number of concurrent RPCs per node. Further operations wait and are sent as a batch.
+
+    A higher number lowers the latency for few callers on a fast node, and costs more CPU time per operation.
+    """
     transport: str = TRANSPORT_DEFAULT
     """The gRPC implementation: "kvwire" or "grpcio"."""
     credentials: Credentials = PLAIN
-    """In an address: their directory."""
+    """The certificates and the token. A URI names their directory."""
 
 
 def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
-    """Read a cluster address. Without `credentials` those count that it names, or else the environment.
+    """Parse a cluster URI.
 
-    Raises `InvalidArgument` naming the part that is wrong.
+    Args:
+        uri: The URI, as described for `kvclient.connect`.
+        credentials: The credentials to use. Defaults to those that the URI names, or else the environment.
+
+    Returns:
+        The addresses and the settings.
+
+    Raises:
+        InvalidArgument: The URI or the credentials are invalid. The message names the invalid part.
     """
     if not isinstance(uri, str):
         raise invalid(
-            "uri", f"is {type(uri).__name__}; give one text, as kv://127.0.0.1:7401,127.0.0.1:7402?timeout=5"
+            "uri", f"expected a str such as kv://127.0.0.1:7401,127.0.0.1:7402, got {type(uri).__name__}"
         )
     if TOKEN_FORM.search(uri):
         raise invalid(
             "uri",
-            f"has a token in it, and addresses get into logs; give it as {TOKEN_VARIABLE}, or in `credentials`",
+            f"must not contain a token, because URIs are logged; pass it in {TOKEN_VARIABLE} or `credentials`",
         )
     _reject_password(uri)
     if not isinstance(credentials, Credentials | None):
         raise invalid(
-            "credentials", f"is {type(credentials).__name__}; give kvclient.Credentials.read(DIRECTORY)"
+            "credentials", f"expected kvclient.Credentials.read(DIRECTORY), got {type(credentials).__name__}"
         )
-    if not uri.isprintable():  # Lone surrogates are not, either.
-        raise invalid("uri", f"{quoted(uri)} has characters that no address has")
+    if not uri.isprintable():  # This also rejects lone surrogates.
+        raise invalid("uri", f"{quoted(uri)} contains unprintable characters")
     if not uri.startswith(SCHEME):
         raise invalid("uri", f"{quoted(uri)} does not begin with {SCHEME}; write {SCHEME}{meant(uri)}")
     hosts, _, query = uri[len(SCHEME) :].partition("?")
     try:
         endpoints = tuple(host_and_port(part.strip()) for part in hosts.rstrip("/").split(","))
-    except InvalidAddress as wrong:
-        raise invalid("uri", str(wrong)) from None
+    except InvalidAddress as error:
+        raise invalid("uri", str(error)) from None
     settings: dict[str, Any] = {}
     for name, text in parse_qsl(query, keep_blank_values=True):
         if name not in _SETTINGS:
-            raise invalid(name, f"unknown setting in {uri!r}; known are {', '.join(sorted(_SETTINGS))}")
+            raise invalid(
+                name, f"unknown setting in {uri!r}; the settings are {', '.join(sorted(_SETTINGS))}"
+            )
         settings[name] = _SETTINGS[name](name, text)
     settings["credentials"] = credentials or Credentials.of_environment(settings.get("credentials", ""))
     parsed = ClusterUri(endpoints, **settings)
@@ -82,8 +91,9 @@ def _reject_password(uri: str) -> None:
     if redacted != uri:
         raise invalid(
             "uri",
-            f"{quoted(redacted)} contains a user name or password, but nodes accept only certificates and tokens; "
-            f"remove it, and give a directory of credentials as ?credentials=DIR or in {DIRECTORY_VARIABLE}",
+            f"{quoted(redacted)} contains a user name or password, but nodes accept only certificates and "
+            "tokens; remove it, and give a directory of credentials as ?credentials=DIR or in "
+            f"{DIRECTORY_VARIABLE}",
         )
 
 
@@ -113,7 +123,7 @@ def _is_count(text: str) -> bool:
 
 _SETTINGS: dict[str, Callable[[str, str], Any]] = {
     "timeout": _seconds,
-    "pipeline": _count,
+    "max_inflight": _count,
     "transport": _transport,
     "credentials": lambda name, text: text,
 }

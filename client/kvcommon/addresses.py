@@ -1,9 +1,7 @@
-"""Addresses of nodes, "host:port": one grammar for the SDK, kvctl and the nodes' configuration.
+"""Parses, redacts and formats the "host:port" addresses of nodes. It never resolves a name.
 
-Owns what is an address, what to say where something else is written, and how gRPC wants it. Never resolves a name.
-
-Hosts are what getaddrinfo(3) takes: names as Docker and Kubernetes give them, with underscores, and with a final dot that keeps
-the search list out; IPv4; IPv6 in brackets, a link-local one with its zone, which is the interface.
+A host is anything that getaddrinfo(3) accepts: a name, which may have underscores or a final dot as in Docker
+and Kubernetes, an IPv4 address, or an IPv6 address in brackets with an optional zone.
 """
 
 from __future__ import annotations
@@ -12,25 +10,26 @@ import ipaddress
 import re
 
 PORT = 7401
-"""Where nodes listen in all examples."""
+"""The port that all examples use."""
 _ADDRESS = re.compile(
-    r"(?P<host>\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%(25)?[A-Za-z0-9_.-]+)?\]|[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?\.?)"
+    r"(?P<host>\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%(25)?[A-Za-z0-9_.-]+)?\]"
+    r"|[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?\.?)"
     r":(?P<port>[0-9]{1,5})"
 )
 _MISTAKES = (
     (r"", "is not an address; is there a comma too many?"),
-    (r"https?://.*", "is a web address, and nodes speak gRPC"),
+    (r"https?://.*", "is a web address, but nodes use gRPC"),
     (r"[^:/]*://.*", "is a URL, not host:port"),
-    (r".*[\s;,].*", "is more than one address, and needs commas in between"),
-    (r".*[/?#@].*", "has more in it than a host and a port"),
+    (r".*[\s;,].*", "is more than one address; separate addresses with commas"),
+    (r".*[/?#@].*", "contains more than a host and a port"),
     (r"[^\[]*:.*:.*", "is an IPv6 address without brackets"),
-    (r":.*", "names no host"),
-    (r"[^:]+:?|\[.*\]:?", "names no port"),
-    (r".*", "is not a host's name or IP address with a port from {port_min} to 65535"),
+    (r":.*", "has no host"),
+    (r"[^:]+:?|\[.*\]:?", "has no port"),
+    (r".*", "is not a host name or IP address with a port from {port_min} to 65535"),
 )
-"""Patterns of what people write instead; the first that fits says what is wrong."""
+"""Patterns of common mistakes, with their descriptions. The first match applies."""
 _LIKELY = (r"(\[[^]]*\])(?::(.*))?", r"([^:]*)(?::([^:]*))?", r"(.*?)(?::([0-9]{4,5}))?")
-"""Host and port, as far as there are any: with IPv6 in brackets; with a name or IPv4; with IPv6 without brackets."""
+"""Patterns that extract the host and port for bracketed IPv6, for a name or IPv4, and for bare IPv6."""
 _SECRET_PARAMETER = r"(?i)((?:^|[?&;,\s])[\w-]*(?:pass(?:word|wd)?|pwd|secret|token|auth|api[_-]?key)=)"
 _SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{0,31}:/+"
 """Matches a single slash too, because `pathlib` turns "redis://" into "redis:/"."""
@@ -56,19 +55,21 @@ def redact_message(message: str) -> str:
 
 
 class InvalidAddress(ValueError):
-    """Text that is not an address: `why`, and what to write `instead`."""
+    """A text is not a valid address. `why` describes the mistake, and `instead` suggests a correction."""
 
     def __init__(self, text: str, port_min: int) -> None:
         text = redact_address(text)
         shown = repr(text if len(text) <= 64 else f"{text[:64]}...")
-        words = next(words for mistake, words in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL))
-        self.why = f"{shown} {words.format(port_min=port_min)}"
+        description = next(
+            description for mistake, description in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL)
+        )
+        self.why = f"{shown} {description.format(port_min=port_min)}"
         self.instead = f"write {meant(text)}"
         super().__init__(f"{self.why}; {self.instead}")
 
 
 def host_and_port(text: str, port_min: int = 1) -> str:
-    """The address as all compare it. Raises WrongAddress."""
+    """Validate an address and return its normalized form. Raise `InvalidAddress` if it is invalid."""
     found = _ADDRESS.fullmatch(text)
     if found is None or not port_min <= int(found["port"]) < 65_536:
         raise InvalidAddress(text, port_min)
@@ -76,13 +77,16 @@ def host_and_port(text: str, port_min: int = 1) -> str:
 
 
 def reject_password(text: str) -> None:
-    """Raise `InvalidAddress` if a list of addresses contains a password. Call it before splitting: a password may have commas."""
+    """Raise `InvalidAddress` if a list of addresses contains a password.
+
+    Call this before splitting the list, because a password may contain commas.
+    """
     if redact_address(text) != text:
         raise InvalidAddress(text, port_min=1)
 
 
 def meant(text: str) -> str:
-    """The addresses that somebody may have had in mind, with commas in between."""
+    """Guess the addresses that the user intended, and return them separated by commas."""
     _, _, rest = text.rpartition("://")
     return ",".join(_likely(part) for part in re.split(r"[\s;,]+", rest.strip("/ ,;")))
 
@@ -98,12 +102,12 @@ def _likely(text: str) -> str:
 
 
 def as_target(address: str) -> str:
-    """The same for gRPC, whose targets are URIs: there the zone of an interface called cali12 would be a byte, %ca."""
+    """Return an address as a gRPC target. That is a URI, so the "%" of an IPv6 zone must be escaped."""
     return address.replace("%", "%25") if address.startswith("[") else address
 
 
 def is_loopback(address: str) -> bool:
-    """Whether "host:port" means the host that reads it."""
+    """Return True if "host:port" refers to the local host."""
     host = address.rpartition(":")[0].strip("[]")
     try:
         ip = ipaddress.ip_address(host)

@@ -1,7 +1,8 @@
-"""The file of a backup, written and read as a stream.
+"""Writes and reads backup files as streams.
 
-A first line that names the format, then `BackupRecord`s, each behind its size and its CRC-32 (4 bytes each, big-endian): a
-header, chunks, and a trailer with the number of keys and the SHA-256 of all before it. Without that it is no backup.
+A file starts with a line that names the format. `BackupRecord` messages follow, each preceded by its size and
+CRC-32 (4 bytes each, big-endian): a header, the chunks, and a trailer. The trailer has the number of keys and
+the SHA-256 of all preceding bytes. A file without a matching trailer is invalid.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ _FRAME = struct.Struct(">II")
 
 
 class InvalidBackup(Exception):
-    """What is wrong with a file, as the end of a sentence: "is cut off at byte 7"."""
+    """A backup file is invalid. The message continues a sentence about the file: "is truncated at byte 7"."""
 
 
 def encoded(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
-    """The file, part by part."""
+    """Yield the bytes of a backup file, one record at a time."""
     beginning = FIRST_LINE + _framed(BackupRecord(header=header))
     keys = 0
     digest = hashlib.sha256(beginning)
@@ -60,25 +61,27 @@ def is_well_formed(chunk: BackupChunk) -> bool:
 
 
 class BackupFile:
-    """Iterate once for its chunks; only their end says that it is whole. Everything raises `InvalidBackup`."""
+    """Reads a backup file. Iterate over it once to get its chunks.
+
+    The file is known to be complete only when the iteration ends. Any step can raise `InvalidBackup`.
+    """
 
     def __init__(self, file: BinaryIO) -> None:
         first = file.read(len(FIRST_LINE))
         if first != FIRST_LINE:
             if len(first) == len(FIRST_LINE) and first.startswith(FIRST_LINE[:-2]):
                 raise InvalidBackup(
-                    "has a format that this release does not read; install the one that wrote it"
+                    "has a format that this release does not read; install the release that wrote it"
                 )
             raise InvalidBackup(
-                "is no backup of kvnode, or is compressed or encrypted" if first else "is empty"
+                "is not a kvnode backup, or is compressed or encrypted" if first else "is empty"
             )
         self._file = file
         self._digest = hashlib.sha256(first)
         self.size_bytes = len(first)
         self.keys = 0
-        """So far."""
+        """The number of keys that were read so far."""
         self.header = self._next("header").header
-        self.header.taken_ms = self.header.taken_ms or self.header.hlc >> 16  # Earlier builds wrote no date.
 
     def __iter__(self) -> Iterator[BackupChunk]:
         while True:
@@ -91,21 +94,21 @@ class BackupFile:
             self.keys += len(record.chunk.keys)
             yield record.chunk
         if record.trailer != expected:
-            raise InvalidBackup("is not what was written: parts are missing, or are another backup's")
+            raise InvalidBackup("does not match its checksum: parts are missing or come from another backup")
         if self._file.read(1):
-            raise InvalidBackup(f"goes on behind its end at byte {self.size_bytes:,}")
+            raise InvalidBackup(f"has extra data after its end at byte {self.size_bytes:,}")
 
     def _next(self, *kinds: str) -> BackupRecord:
-        damaged = InvalidBackup(f"is damaged in the record at byte {self.size_bytes:,}")
+        corrupt = InvalidBackup(f"is corrupt in the record at byte {self.size_bytes:,}")
         size, crc = _FRAME.unpack(self._read(_FRAME.size))
         if size > RECORD_SIZE_BYTES_MAX or zlib.crc32(data := self._read(size)) != crc:
-            raise damaged
+            raise corrupt
         try:
             record = BackupRecord.FromString(data)
         except DecodeError:
-            raise damaged from None
+            raise corrupt from None
         if record.WhichOneof("record") not in kinds:
-            raise damaged
+            raise corrupt
         return record
 
     def _read(self, size: int) -> bytes:
@@ -113,7 +116,7 @@ class BackupFile:
         self.size_bytes += len(data)
         if len(data) < size:
             raise InvalidBackup(
-                f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole"
+                f"is truncated at byte {self.size_bytes:,}: the backup did not finish, or the copy is incomplete"
             )
         self._digest.update(data)
         return data

@@ -1,7 +1,8 @@
-"""What a certificate says to kvnode: whose it is, and until when. For nodes and kvctl; the SDK does without `cryptography`.
+"""Reads the identity and the validity period of certificates, for nodes and kvctl.
 
-A URI among its alternative names says who it is, `kvnode:node:n1` or `kvnode:user:alice`; never its common name, or an address.
-A second URI, `kvnode:domain:orders`, may name the trust domain in which that identity counts.
+The identity is a URI among the subject alternative names, such as `kvnode:node:n1` or `kvnode:user:alice`,
+and never the common name or an address. A second URI, such as `kvnode:domain:orders`, may name the identity's
+trust domain. This module needs the `cryptography` package, so the SDK does not use it.
 """
 
 from __future__ import annotations
@@ -19,20 +20,23 @@ URI = re.compile(r"kvnode:(node|user):([A-Za-z0-9][A-Za-z0-9_.@-]{0,62})")
 
 
 class Certificate:
-    """`kind` is "node" or "user"; it and `name` are empty unless exactly one URI says them. `expires`: Unix seconds."""
+    """A parsed certificate, with times in Unix seconds.
+
+    `kind` is "node" or "user". Both `kind` and `name` are empty unless there is exactly one identity URI.
+    """
 
     def __init__(self, parsed: x509.Certificate) -> None:
         self.parsed = parsed
         self.expires = parsed.not_valid_after_utc.timestamp()
         self.names: list[Any] = [
             name
-            for one in parsed.extensions
-            if isinstance(one.value, x509.SubjectAlternativeName)
-            for name in one.value
+            for extension in parsed.extensions
+            if isinstance(extension.value, x509.SubjectAlternativeName)
+            for name in extension.value
         ]
         uris = [name.value for name in self.names if isinstance(name, x509.UniformResourceIdentifier)]
-        ours = [found for found in map(URI.fullmatch, uris) if found]
-        self.kind, self.name = (ours[0][1], ours[0][2]) if len(ours) == 1 else ("", "")
+        identities = [found for found in map(URI.fullmatch, uris) if found]
+        self.kind, self.name = (identities[0][1], identities[0][2]) if len(identities) == 1 else ("", "")
         self.begins = parsed.not_valid_before_utc.timestamp()
         self.trust_domains = trust_domains(uris)
 
@@ -44,11 +48,11 @@ class Certificate:
 
     @property
     def subject(self) -> str:
-        """Its distinguished name, for messages."""
+        """The distinguished name of the subject, for messages."""
         return self.parsed.subject.rfc4514_string()
 
     def is_issued_by(self, authority: Certificate) -> bool:
-        """Directly, by name and signature."""
+        """Return True if `authority` is the direct issuer, by name and by signature."""
         try:
             self.parsed.verify_directly_issued_by(authority.parsed)
         except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -57,7 +61,7 @@ class Certificate:
 
 
 def read_certificates(pem: bytes) -> list[Certificate]:
-    """At least one. Raises ValueError."""
+    """Parse the certificates of a PEM text. Raise ValueError if there is none or one is invalid."""
     try:
         return [Certificate(x509.load_der_x509_certificate(der)) for der in certificates_der(pem)]
     except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:

@@ -1,4 +1,4 @@
-"""Decides when a certificate or a token is near its end, for nodes, their metrics, the doctor and kvctl alike."""
+"""Decides when a certificate or a token is close to expiry, for nodes, metrics, the doctor and kvctl."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Urgency(IntEnum):
 
 
 class Expiry(NamedTuple):
-    """The end of a credential in Unix seconds, and its whole lifetime, which is infinite if it is unknown."""
+    """The expiry time of a credential in Unix seconds, and its total lifetime, which is infinite if unknown."""
 
     ends: float
     lifetime_s: float = math.inf
@@ -35,7 +35,7 @@ class Expiry(NamedTuple):
         return min(self.lifetime_s * WARNING_SHARE, WARNING_S_MAX)
 
     def urgency(self, now: float) -> Urgency:
-        """Judge the time that is left at `now`, in Unix seconds."""
+        """Return the urgency at `now`, in Unix seconds."""
         left_s = self.ends - now
         if left_s <= min(self.lifetime_s * CRITICAL_SHARE, CRITICAL_S_MAX):
             return Urgency.CRITICAL

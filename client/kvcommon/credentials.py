@@ -1,7 +1,7 @@
-"""By what a client or a node shows who it is, and whom it trusts.
+"""The TLS certificates and the bearer token with which a client or a node authenticates.
 
-On disk that is a directory with the names that Kubernetes gives these things: `ca.crt`; `tls.crt` and `tls.key`; `token`.
-A client without a certificate may also have the file `trust_domain`.
+On disk they are a directory with the file names that Kubernetes uses: `ca.crt`, `tls.crt`, `tls.key` and
+`token`. A client without a certificate may also have the file `trust_domain`.
 """
 
 from __future__ import annotations
@@ -13,47 +13,73 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvclient.errors import InvalidArgument
 from kvcommon.addresses import redact_message
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
 
-FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "token"
+AUTHORITIES = "ca.crt"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
+TOKEN = "token"
+FILES = (AUTHORITIES, CERTIFICATE, KEY, TOKEN)
 DIRECTORY_VARIABLE = "KVCLIENT_CREDENTIALS"
 TOKEN_VARIABLE = "KVCLIENT_TOKEN"
 ANY_NODE = "node.kvnode"
-"""The DNS name in every node's certificate, for which clients ask whatever the address; n1 also has n1.node.kvnode."""
+"""The DNS name in every node's certificate, which clients verify. Node n1 also has n1.node.kvnode."""
 TRUST_DOMAIN = "trust_domain"
 TRUST_DOMAIN_FORM = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 """A trust domain is one DNS label, so that no node's name in one domain equals a name in another."""
 TRUST_DOMAIN_URI = "kvnode:domain:"
 TOKEN_FORM = re.compile(r"kvt_([0-9a-f]{12})_[0-9a-f]{64}")
-"""Its id, and 256 random bits."""
+"""A token consists of its id and 256 random bits."""
 
 
 def node_dns_name(node: str = "", trust_domain: str = "") -> str:
-    """Return the DNS name that the certificate of `node`, or of any node, has in `trust_domain` or without one."""
+    """Build the DNS name that a node's certificate must have.
+
+    Args:
+        node: The node's name, or "" for any node.
+        trust_domain: The trust domain, or "" for none.
+
+    Returns:
+        The DNS name.
+    """
     any_node = f"{trust_domain}.domain.kvnode" if trust_domain else ANY_NODE
     return f"{node}.{any_node}" if node else any_node
 
 
 def trust_domains(uris: Iterable[str]) -> list[str]:
-    """Return the trust domains that the URIs of a certificate name."""
+    """Extract the trust domains from a certificate's URIs.
+
+    Args:
+        uris: The URIs among the subject alternative names.
+
+    Returns:
+        The names of the trust domains.
+    """
     return [uri.removeprefix(TRUST_DOMAIN_URI) for uri in uris if uri.startswith(TRUST_DOMAIN_URI)]
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """PEM texts, and a token. With `authorities` connections have TLS. Where there are both, the token says who calls, and not
-    the certificate. Raises `InvalidArgument` for what does not fit together."""
+    """The certificates and the token of a client. Usually they come from `Credentials.read(directory)`.
+
+    If there is both a certificate and a token, the token determines the user. The constructor raises
+    `InvalidArgument` if the parts are invalid or do not match.
+    """
 
     ca_certs: bytes = field(default=b"", repr=False)
+    """The trusted CA certificates in PEM format. Connections use TLS if this is set."""
     cert_chain: bytes = field(default=b"", repr=False)
+    """The client's certificate, followed by any intermediate certificates, in PEM format."""
     private_key: bytes = field(default=b"", repr=False)
+    """The private key of the certificate in PEM format."""
     token: str = field(default="", repr=False)
+    """A bearer token from `kvctl token new`."""
     directory: Path | None = None
-    """Where they were read; a client follows what changes there."""
+    """The directory from which the credentials were read. A client reloads them when its files change."""
     trust_domain: str = ""
-    """The trust domain that nodes must prove. By default it is the one that a user's certificate names, if any."""
+    """The trust domain that nodes must prove. It defaults to the one in a user's certificate, if any."""
 
     def __post_init__(self) -> None:
         if self.trust_domain and not TRUST_DOMAIN_FORM.fullmatch(self.trust_domain):
@@ -62,9 +88,9 @@ class Credentials:
                 f"{TRUST_DOMAIN} must be one name of up to 63 lowercase letters, digits and '-'",
             )
         if self.token and not TOKEN_FORM.fullmatch(self.token):
-            raise _unusable(self.directory, "the token is not one as `kvctl token new` prints it")
+            raise _unusable(self.directory, "the token is malformed; use one that `kvctl token new` printed")
         texts = _normalize(self.directory, self.ca_certs, self.cert_chain, self.private_key)
-        for name, text in zip(("authorities", "certificate", "key"), texts, strict=True):
+        for name, text in zip(("ca_certs", "cert_chain", "private_key"), texts, strict=True):
             object.__setattr__(self, name, text)
         if (
             self.cert_chain
@@ -82,7 +108,7 @@ class Credentials:
     def required_trust_domain(self) -> str:
         """The trust domain that nodes must prove to the holder of these credentials, or "" if there is none."""
         uris = describe_certificates(self.cert_chain)[0].uris if self.cert_chain else ()
-        # Nodes get their new certificates one at a time, so they require a domain of their peers only by their settings.
+        # Nodes get new certificates one at a time, so only their settings make them require a domain.
         is_user = any(uri.startswith("kvnode:user:") for uri in uris)
         return self.trust_domain or (next(iter(trust_domains(uris)), "") if is_user else "")
 
@@ -100,31 +126,66 @@ class Credentials:
             raise _unusable(self.directory, why) from None
 
     def check_transport(self, transport: str) -> None:
-        """Raise `InvalidArgument` if the transport, "kvwire" or "grpcio", does not support the type of the key."""
+        """Verify that a transport supports the type of the private key.
+
+        Args:
+            transport: "kvwire" or "grpcio".
+
+        Raises:
+            InvalidArgument: The transport does not support the key type.
+        """
         if transport == "grpcio" and self.cert_chain:
             key_type = describe_certificates(self.cert_chain)[0].key_type
             if key_type not in GRPCIO_KEY_TYPES:
                 raise _unusable(
                     self.directory,
-                    f"{CERTIFICATE} has a key of type {key_type}, which the transport grpcio does not support; "
-                    f"use the transport kvwire, or one of {', '.join(GRPCIO_KEY_TYPES)}",
+                    f"{CERTIFICATE} has a key of type {key_type}, which the transport grpcio does not "
+                    f"support; use the transport kvwire, or one of {', '.join(GRPCIO_KEY_TYPES)}",
                 )
 
     @classmethod
     def read(cls, directory: str | os.PathLike[str]) -> Credentials:
-        """What the directory has, which is `ca.crt` at least. Raises `InvalidArgument`."""
+        """Read credentials from a directory.
+
+        Args:
+            directory: A directory with `ca.crt`, and optionally `tls.crt`, `tls.key`, `token` and
+                `trust_domain`.
+
+        Returns:
+            The credentials. A client that uses them picks up later changes of the files.
+
+        Raises:
+            InvalidArgument: A file is missing, unreadable or invalid.
+        """
         return cls(directory=Path(directory).absolute()).renewed()
 
     @classmethod
     def of_environment(cls, directory: str = "") -> Credentials:
-        """Those in `directory`, or else in that of KVCLIENT_CREDENTIALS; if there is no token, KVCLIENT_TOKEN. Maybe none."""
+        """Read the credentials that the environment names. KVCLIENT_TOKEN applies if there is no token file.
+
+        Args:
+            directory: A directory to use instead of the one in KVCLIENT_CREDENTIALS.
+
+        Returns:
+            The credentials, which are empty if none are configured.
+
+        Raises:
+            InvalidArgument: A file or the token is invalid.
+        """
         directory = directory or os.environ.get(DIRECTORY_VARIABLE, "")
         found = cls.read(directory) if directory else PLAIN
         token = os.environ.get(TOKEN_VARIABLE, "").strip()
         return replace(found, token=token) if token and not found.token else found
 
     def renewed(self) -> Credentials:
-        """As their directory has them now; this very object if nothing has changed. Raises `InvalidArgument`."""
+        """Read the directory of these credentials again.
+
+        Returns:
+            The current credentials, or this object if nothing has changed or there is no directory.
+
+        Raises:
+            InvalidArgument: A file is missing, unreadable or invalid.
+        """
         if self.directory is None:
             return self
         authorities, certificate, key, token = (_content(self.directory, name) for name in FILES)
@@ -151,7 +212,7 @@ class Credentials:
 def _normalize(
     directory: Path | None, authorities: bytes, certificate: bytes, key: bytes
 ) -> tuple[bytes, bytes, bytes]:
-    """Reduce the texts to their PEM blocks. Without a `key`, the key may be in `certificate`. Raises `InvalidArgument`."""
+    """Reduce the texts to their PEM blocks. Without a `key`, the key may be in `certificate`."""
     if not (authorities or certificate or key):
         return b"", b"", b""
     from kvwire.core.pem import certificates_pem, private_key_pem
@@ -168,7 +229,7 @@ def _normalize(
     if not key and b"PRIVATE KEY-----" in certificate:
         key = certificate
     if (certificate or key) and not (authorities and certificate and key):
-        raise _unusable(directory, f"a certificate takes all of {AUTHORITIES}, {CERTIFICATE} and {KEY}")
+        raise _unusable(directory, f"a certificate requires all of {AUTHORITIES}, {CERTIFICATE} and {KEY}")
     return (
         read(AUTHORITIES, certificates_pem, authorities),
         read(CERTIFICATE, certificates_pem, certificate),
@@ -191,4 +252,4 @@ def _unusable(directory: Path | None, why: str) -> InvalidArgument:
 
 
 PLAIN = Credentials()
-"""No credentials: connections have no TLS, and calls no token."""
+"""Empty credentials, with which connections use no TLS and RPCs carry no token."""

@@ -1,10 +1,9 @@
-"""Key to shard, and transaction to key: the functions that clients and servers must compute alike.
+"""Maps keys to shards, and transactions to their anchor keys, identically on clients and servers.
 
-Owns nothing but the rules, and imports nothing but the hash, so that the server uses this very module. The name of the rule for
-keys, `KEY_HASH`, is in every topology: a client that does not know a cluster's rule leaves routing to the nodes.
+Every cluster map names its rule in `key_hash`. A client that does not know the rule leaves routing to the
+nodes.
 
-Invariant: the result for a given key and number of shards, or a given transaction, never changes; a change is a new rule under
-a new name.
+Invariant: the results never change. A different mapping must be a new rule with a new name.
 """
 
 from __future__ import annotations
@@ -19,13 +18,17 @@ if TYPE_CHECKING:
     from kvapi.v1 import kv_pb2
 
 KEY_HASH: Final = "xxh3-64/tag"
-"""`TopologyResponse.key_hash` of the rule below."""
+"""The name of this module's rule in `TopologyResponse.key_hash`."""
 
 
 def hashed_part(key: bytes) -> bytes:
-    """The bytes that decide a key's shard: what is between the first `{` and the next `}`, if that is not empty, else all.
+    """Extract the part of a key that determines its shard, as in Redis Cluster's hash tags.
 
-    Source: Redis Cluster specification, "Hash tags".
+    Args:
+        key: The key.
+
+    Returns:
+        The bytes between the first `{` and the next `}` if there are any, and otherwise the whole key.
     """
     if ord("{") not in key:
         return key
@@ -37,21 +40,44 @@ def hashed_part(key: bytes) -> bytes:
 
 
 def shard_of(key: bytes, shards: int) -> int:
-    """The shard of `key`, from 0 to `shards` - 1: XXH3-64 (seed 0) of the hashed part, modulo the number of shards."""
+    """Compute the shard of a key: XXH3-64 with seed 0 of `hashed_part(key)`, modulo the number of shards.
+
+    Args:
+        key: The key.
+        shards: The number of shards in the cluster.
+
+    Returns:
+        The shard, from 0 to `shards - 1`.
+    """
     return xxhash.xxh3_64_intdigest(hashed_part(key)) % shards
 
 
 def shards_of_prefix(prefix: bytes, shards: int) -> list[int]:
-    """Where keys that begin with `prefix` may be: a complete `{tag}` in it decides the shard of all of them."""
+    """Find the shards that can hold keys with a prefix.
+
+    Args:
+        prefix: The prefix of the keys.
+        shards: The number of shards in the cluster.
+
+    Returns:
+        One shard if the prefix contains a complete `{tag}`, and otherwise all shards.
+    """
     return [shard_of(prefix, shards)] if hashed_part(prefix) != prefix else list(range(shards))
 
 
 def anchor_key(request: kv_pb2.TxnRequest) -> bytes:
-    """The key whose shard coordinates a transaction and remembers what came of it: the same in every attempt.
+    """Choose the key whose shard coordinates a transaction and records its outcome.
 
-    The smallest key that `then` adds to, which many may want at once: transactions wait for each other there while they have
-    locked nothing else, and all in the same order. Without one the first key that `then` writes; else the same of `else`; else
-    the first key that is compared, that `then` reads, that `else` reads; else the prefix of the first range.
+    A counter is preferred because it is likely to be contended. Transactions then queue there before they
+    have locked anything else, and all in the same order.
+
+    Args:
+        request: The transaction. All of its attempts get the same anchor.
+
+    Returns:
+        The smallest key that `then` increments, or else the first key that it writes, and then the same for
+        `otherwise`. Without writes, the first key that is compared, the first that is read, or the prefix of
+        the first range.
     """
     branches: tuple[Sequence[kv_pb2.BatchOperation], ...] = (request.then, request.otherwise)
     for branch in branches:
@@ -72,9 +98,9 @@ def anchor_key(request: kv_pb2.TxnRequest) -> bytes:
 
 
 def _keys(branch: Sequence[kv_pb2.BatchOperation], kinds: tuple[str, ...]) -> Iterator[bytes]:
-    """The keys of a branch's operations of these kinds, in order."""
+    """Yield the keys of a branch's operations of the given kinds, in order."""
     for operation in branch:
         kind = operation.WhichOneof("operation")
         if kind in kinds:
-            one = getattr(operation, kind)
-            yield one.key or one.key_text.encode()
+            request = getattr(operation, kind)
+            yield request.key or request.key_text.encode()

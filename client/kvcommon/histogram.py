@@ -1,8 +1,8 @@
-"""A distribution of durations that costs half a microsecond a value, and merges by addition.
+"""A mergeable latency histogram that records a value in about half a microsecond.
 
-Owns the buckets, which nodes and tools share (`kvapi.v1.Histogram`): log-linear as in HdrHistogram, 32 for each power of two,
-so that a percentile is off by at most 1/32. HdrHistogram's own Python package takes two and a half times as long; it
-serves `kvctl bench`, where its formats are wanted.
+The buckets are log-linear as in HdrHistogram, 32 for each power of two, so a percentile is off by at most
+1/32. `kvapi.v1.Histogram` uses the same buckets. The HdrHistogram package is 2.5 times slower, so only `kvctl
+bench` uses it, for its file formats.
 """
 
 from __future__ import annotations
@@ -15,32 +15,44 @@ from typing import Final
 from kvapi.v1 import observability_pb2
 
 VALUE_US_MAX: Final = (1 << 36) - 1
-"""Nineteen hours; what takes longer counts as that."""
+"""About 19 hours. Longer durations are recorded as this value."""
 
 
 def rank(count: int, percent: float) -> int:
-    """Which of `count` values, from the least on, is their percentile: the first that `percent` of them do not exceed. So the
-    99th percentile of 60 values is the 60th, as in Java's HdrHistogram and SQL's `percentile_disc`; all our percentiles are.
+    """Compute the nearest rank of a percentile, as Java's HdrHistogram and SQL's `percentile_disc` do.
+
+    Args:
+        count: The number of values.
+        percent: The percentile, from 0 to 100.
+
+    Returns:
+        The position among the sorted values, from 1. For example, the 99th percentile of 60 values is the
+        60th.
     """
-    just_below = math.nextafter(
-        percent, 0.0
-    )  # Else 99.9 % of 1,000 might be the 1,000th, by a rounding error.
+    # Without this, a rounding error could make 99.9 % of 1,000 values the 1,000th.
+    just_below = math.nextafter(percent, 0.0)
     return max(1, math.ceil(just_below * count / 100))
 
 
 class Histogram:
-    """Counts durations in whole microseconds."""
+    """A distribution of durations in whole microseconds."""
 
     __slots__ = ("count", "counts", "max_us", "min_us", "sum_us")
 
     def __init__(self) -> None:
         self.counts: dict[int, int] = {}
-        """Bucket -> how many."""
-        self.count = self.sum_us = self.max_us = 0
+        """The number of values in each bucket."""
+        self.count = 0
+        self.sum_us = 0
+        self.max_us = 0
         self.min_us = VALUE_US_MAX
 
     def record(self, value_us: int) -> None:
-        """Count one duration; a negative one (clocks differ) counts as 0."""
+        """Record one duration.
+
+        Args:
+            value_us: The duration in microseconds. A negative one, which clock skew can cause, counts as 0.
+        """
         if value_us < 64:
             bucket = value_us = max(value_us, 0)
         else:
@@ -58,7 +70,11 @@ class Histogram:
             self.min_us = value_us
 
     def add(self, other: Histogram) -> None:
-        """Count everything that `other` counted, too."""
+        """Merge another histogram into this one.
+
+        Args:
+            other: The histogram whose values are added.
+        """
         for bucket, count in other.counts.items():
             self.counts[bucket] = self.counts.get(bucket, 0) + count
         self.count += other.count
@@ -67,7 +83,14 @@ class Histogram:
         self.min_us = min(self.min_us, other.min_us)
 
     def since(self, earlier: Histogram) -> Histogram:
-        """What was counted after `earlier`, a former state of this one; least and greatest by its buckets."""
+        """Subtract an earlier state of this histogram.
+
+        Args:
+            earlier: A copy that was taken earlier.
+
+        Returns:
+            The values that were recorded since. Their minimum and maximum are estimated from the buckets.
+        """
         later = Histogram()
         for bucket, count in self.counts.items():
             more = count - earlier.counts.get(bucket, 0)
@@ -81,7 +104,11 @@ class Histogram:
         return later
 
     def copy(self) -> Histogram:
-        """The same counts, on their own."""
+        """Copy the histogram.
+
+        Returns:
+            An independent histogram with the same values.
+        """
         copied = Histogram()
         copied.counts = self.counts.copy()
         copied.count = self.count
@@ -92,12 +119,19 @@ class Histogram:
 
     @property
     def average_us(self) -> float:
-        """Exact; 0 of nothing."""
+        """The exact mean in microseconds, or 0 if the histogram is empty."""
         return self.sum_us / self.count if self.count else 0.0
 
     def percentile(self, percent: float) -> float:
-        """The duration that `percent` of all do not exceed, microseconds: the middle of its bucket, or the greatest if it
-        is that. 0 of nothing."""
+        """Estimate a percentile.
+
+        Args:
+            percent: The percentile, from 0 to 100.
+
+        Returns:
+            The middle of its bucket in microseconds, or the exact maximum for the last rank. 0 if there are
+            no values.
+        """
         wanted = rank(self.count, percent)
         if wanted >= self.count:
             return self.max_us
@@ -110,7 +144,14 @@ class Histogram:
         return 0.0
 
     def cumulative(self, bounds_us: Iterable[int]) -> Iterator[int]:
-        """How many are at most each of the growing bounds, by whole buckets: what a Prometheus histogram shows."""
+        """Count the values up to each bound by whole buckets, as a Prometheus histogram does.
+
+        Args:
+            bounds_us: Inclusive upper bounds in microseconds, in ascending order.
+
+        Yields:
+            The cumulative count for each bound.
+        """
         buckets = sorted(self.counts)
         seen = 0
         at = 0
@@ -121,7 +162,11 @@ class Histogram:
             yield seen
 
     def to_pb(self) -> observability_pb2.Histogram:
-        """As it travels."""
+        """Encode the histogram.
+
+        Returns:
+            The protobuf message.
+        """
         buckets = sorted(self.counts)
         return observability_pb2.Histogram(
             count=self.count,
@@ -134,7 +179,17 @@ class Histogram:
 
     @classmethod
     def from_pb(cls, message: observability_pb2.Histogram) -> Histogram:
-        """From another process. Raises ValueError when its lists have different lengths."""
+        """Decode a histogram.
+
+        Args:
+            message: The protobuf message.
+
+        Returns:
+            The histogram.
+
+        Raises:
+            ValueError: The lists of buckets and counts differ in length.
+        """
         histogram = cls()
         histogram.counts = dict(zip(message.buckets, message.counts, strict=True))
         histogram.count = message.count
@@ -145,7 +200,14 @@ class Histogram:
 
 
 def lower_bound(bucket: int) -> int:
-    """The least duration of a bucket, microseconds."""
+    """Compute the start of a bucket.
+
+    Args:
+        bucket: The index of the bucket.
+
+    Returns:
+        Its smallest duration in microseconds.
+    """
     if bucket < 64:
         return bucket
     shift = (bucket >> 5) - 1
@@ -154,7 +216,7 @@ def lower_bound(bucket: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The figures that people ask for; durations in microseconds."""
+    """The count, mean, extremes and common percentiles of a histogram, with durations in microseconds."""
 
     count: int
     average: float
@@ -167,7 +229,14 @@ class Summary:
 
 
 def summarize(histogram: Histogram) -> Summary:
-    """Its figures."""
+    """Summarize a histogram.
+
+    Args:
+        histogram: The histogram, which may be empty.
+
+    Returns:
+        Its summary.
+    """
     return Summary(
         histogram.count,
         histogram.average_us,
@@ -178,20 +247,34 @@ def summarize(histogram: Histogram) -> Summary:
 
 
 def merged(histograms: Iterable[Histogram]) -> Histogram:
-    """One histogram of all."""
-    whole = Histogram()
+    """Merge histograms.
+
+    Args:
+        histograms: The histograms, which are not modified.
+
+    Returns:
+        A new histogram with all of their values.
+    """
+    total = Histogram()
     for histogram in histograms:
-        whole.add(histogram)
-    return whole
+        total.add(histogram)
+    return total
 
 
 SeriesKey = tuple[str, int, str]
-"""Operation, consistency, stage ("" for the whole request)."""
+"""The operation, the consistency level and the stage. The stage is "" for the whole request."""
 
 
 def series_from_pb(response: observability_pb2.LatencyResponse) -> Mapping[SeriesKey, Histogram]:
-    """A node's answer by operation, consistency and stage."""
+    """Decode a node's latency statistics.
+
+    Args:
+        response: The node's response.
+
+    Returns:
+        The histograms by operation, consistency level and stage.
+    """
     return {
-        (one.operation, one.consistency, one.stage): Histogram.from_pb(one.histogram)
-        for one in response.series
+        (series.operation, series.consistency, series.stage): Histogram.from_pb(series.histogram)
+        for series in response.series
     }

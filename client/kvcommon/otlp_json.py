@@ -1,8 +1,10 @@
-"""Spans as OTLP JSON lines, as the OpenTelemetry Collector's file exporter writes them and its receivers read them.
+"""Exports spans as OTLP JSON lines, the format of the OpenTelemetry Collector's file exporter.
 
-Owns the encoding (opentelemetry-proto, "JSON Protobuf Encoding": ids in hex, 64-bit integers as text, enums as numbers) and
-the file. Never blocks the event loop: the SDK's batch processor calls it from its own thread. Invariant: a line is complete
-and ends with a newline, or it is not there, unless the process dies within the write.
+The encoding is opentelemetry-proto's "JSON Protobuf Encoding": ids in hex, 64-bit integers as strings, and
+enums as numbers. The batch span processor calls the exporter on its own thread, so the event loop never
+blocks.
+
+Invariant: a line is written completely or not at all, unless the process dies during the write.
 """
 
 from __future__ import annotations
@@ -27,9 +29,10 @@ _FLAG_IS_REMOTE = 0x200
 
 
 class JsonLinesExporter(SpanExporter):
-    """Appends each batch of spans to `path` as one line. Raises OSError from the constructor when it cannot be opened.
+    """Appends each batch of spans to `path` as one line. The constructor raises OSError if it cannot open it.
 
-    A file that would grow beyond `size_bytes_max` becomes `path`.1, that one `path`.2, and so on up to `kept`; the oldest goes.
+    A file that would exceed `size_bytes_max` is rotated to `path`.1, that one to `path`.2, and so on. Only
+    `kept` rotated files are retained.
     """
 
     def __init__(self, path: Path, size_bytes_max: int | None = None, kept: int = 0) -> None:
@@ -38,27 +41,28 @@ class JsonLinesExporter(SpanExporter):
         self._kept = kept
         self._file = path.open("ab", buffering=0)
         self._lock = threading.Lock()
-        self._failing = self._is_over = False
+        self._failing = False
+        self._is_shut_down = False
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """Write the spans; on an error they are lost, which is logged once until it works again."""
+        """Write the spans. On an error they are dropped, and only the first of consecutive errors is logged."""
         line = as_line(spans).encode("utf-8", "backslashreplace") + b"\n"
         try:
             with self._lock:
-                if self._is_over:
+                if self._is_shut_down:
                     return SpanExportResult.FAILURE
                 self._append(line)
         except OSError as error:
             if not self._failing:
-                _log.warning("spans are lost: %s cannot be written: %s", self._path, error)
+                _log.warning("dropping spans, because %s cannot be written: %s", self._path, error)
             self._failing = True
             return SpanExportResult.FAILURE
         self._failing = False
         return SpanExportResult.SUCCESS
 
     def _append(self, line: bytes) -> None:
-        """The whole line, or nothing of it."""
-        if self._file.closed:  # It could not be rotated.
+        """Append a line, and remove it again if the write is incomplete."""
+        if self._file.closed:  # An earlier rotation failed.
             self._file = self._path.open("ab", buffering=0)
         size = os.fstat(self._file.fileno()).st_size
         if self._size_bytes_max and size and size + len(line) > self._size_bytes_max:
@@ -83,7 +87,7 @@ class JsonLinesExporter(SpanExporter):
     def shutdown(self) -> None:
         """Close the file."""
         with self._lock:
-            self._is_over = True
+            self._is_shut_down = True
             try:
                 self._file.close()
             except OSError as error:
@@ -91,12 +95,12 @@ class JsonLinesExporter(SpanExporter):
 
 
 def as_line(spans: Sequence[ReadableSpan]) -> str:
-    """The spans as one line, without its newline."""
+    """Encode the spans as one line, without a newline."""
     return json.dumps(encode(spans), ensure_ascii=False, separators=(",", ":"))
 
 
 def encode(spans: Sequence[ReadableSpan]) -> dict[str, Any]:
-    """A TracesData message, with spans grouped by resource and instrumentation scope."""
+    """Return a TracesData message, with spans grouped by resource and instrumentation scope."""
     resources: dict[int, tuple[ReadableSpan, dict[int, list[ReadableSpan]]]] = {}
     for span in spans:
         scopes = resources.setdefault(id(span.resource), (span, {}))[1]
@@ -129,7 +133,7 @@ def _span(span: ReadableSpan) -> dict[str, Any]:
         encoded["flags"] |= _FLAG_HAS_IS_REMOTE | (_FLAG_IS_REMOTE if span.parent.is_remote else 0)
     encoded |= {
         "name": span.name,
-        "kind": span.kind.value + 1,  # the SDK counts from INTERNAL = 0, OTLP from UNSPECIFIED = 0
+        "kind": span.kind.value + 1,  # The SDK's enum starts at INTERNAL, and OTLP's at UNSPECIFIED.
         "startTimeUnixNano": str(span.start_time or 0),
         "endTimeUnixNano": str(span.end_time or 0),
         "attributes": _attributes(span.attributes),
@@ -161,7 +165,7 @@ def _link(link: Link) -> dict[str, Any]:
 
 
 def _identity(context: SpanContext | None) -> dict[str, Any]:
-    if context is None:  # a span that was never started; the SDK exports none
+    if context is None:  # Only a span that was never started has no context.
         return {"traceId": "", "spanId": "", "flags": 0}
     encoded = {
         "traceId": f"{context.trace_id:032x}",

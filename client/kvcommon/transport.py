@@ -1,7 +1,6 @@
-"""What carries calls to nodes: which implementation of gRPC makes a channel is decided here and nowhere else.
+"""Opens gRPC channels to nodes with either kvwire or grpcio, for the SDK, kvctl and other nodes.
 
-Owns the names of both, and what all channels to nodes have in common, whoever opens them: an SDK, `kvctl`, another node. Either
-has grpc.aio's interface, so that nobody else can tell which one it has.
+Both implementations have the same interface, so no other module depends on the choice.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from kvclient.errors import InvalidArgument
 from kvcommon.addresses import as_target
 from kvcommon.cert_chain import cluster_authorities, own_authorities
 from kvcommon.credentials import PLAIN, Credentials, node_dns_name
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import describe_certificates
 
 TRANSPORTS = ("kvwire", "grpcio")
@@ -28,13 +27,13 @@ UNLISTED_ISSUER = (
 )
 
 STRAIGHT: tuple[tuple[str, Any], ...] = (
-    # Never through a proxy: http_proxy and its kin, which grpcio obeys, name the way to the web, and nodes are on a private
+    # Never use a proxy. grpcio obeys http_proxy, which is meant for the web, but nodes are on a private
     # network.
     ("grpc.enable_http_proxy", 0),
-    # A name's next address is tried when the one before has said nothing for so long (RFC 8305 says 100 to 250 ms): more than a
-    # round trip on such a network, and hardly a wait.
+    # Try a name's next address after this delay (RFC 8305 recommends 100 to 250 ms). It is longer than a
+    # round trip on a private network.
     ("grpc.happy_eyeballs_connection_attempt_delay_ms", 150),
-    # By default grpcio resolves a name at most every 30 s, also after a failed connection to a node that has moved.
+    # By default grpcio resolves a name at most every 30 s, even if the node has moved.
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
 )
 
@@ -46,11 +45,14 @@ def async_channel(
     credentials: Credentials = PLAIN,
     node: str = "",
 ) -> grpc.aio.Channel:
-    """A channel to "host:port"; it connects with its first call. `transport`: one of `TRANSPORTS`. With TLS the other side must
-    show the certificate of `node`, or of any node. Tokens are `kvclient._auth_channel`'s affair."""
+    """Return an asyncio channel to "host:port", which connects at its first RPC.
+
+    `transport` is one of `TRANSPORTS`. With TLS, the server must present the certificate of `node`, or of any
+    node if that is empty. The channel sends no bearer token; `kvcommon.auth_channel` adds that.
+    """
     if transport == "grpcio":
         return cast(grpc.aio.Channel, _open(grpc.aio, grpc, target, options, credentials, node))
-    import kvwire  # A command that makes no call does not have to load it.
+    import kvwire  # A command that makes no RPC need not load it.
 
     return cast(grpc.aio.Channel, _open(kvwire, kvwire, target, options, credentials, node))
 
@@ -61,7 +63,7 @@ def blocking_channel(
     credentials: Credentials = PLAIN,
     transport: str = TRANSPORT_DEFAULT,
 ) -> grpc.Channel:
-    """Return a channel for threads to "host:port". The arguments are those of `async_channel`.
+    """Return a blocking channel to "host:port". The arguments are those of `async_channel`.
 
     Raises:
         InvalidArgument: The process uses green threads that `transport` cannot work with.
@@ -100,9 +102,10 @@ def _open(
 
 @lru_cache(maxsize=8)
 def channel_credentials(tls: Any, credentials: Credentials) -> Any:
-    """Return the channel credentials of the module `tls`, grpc or kvwire, which accept only nodes of the holder's cluster.
+    """Return channel credentials of the module `tls`, grpc or kvwire, that accept only this cluster's nodes.
 
-    The result is cached: loading takes a file descriptor, and a node must be able to reconnect without a spare one.
+    The result is cached, because loading takes a file descriptor and a node must be able to reconnect without
+    a spare one.
     """
     credentials.check_transport("grpcio" if tls is grpc else "kvwire")
     own = credentials.private_key or None, credentials.cert_chain or None
@@ -111,7 +114,7 @@ def channel_credentials(tls: Any, credentials: Credentials) -> Any:
     chain = describe_certificates(credentials.cert_chain)
     anchors = describe_certificates(credentials.ca_certs)
     # grpcio has no callback for the server's certificate, but it obeys a shorter list of trust anchors.
-    trusted = "".join(ssl.DER_cert_to_PEM_cert(one.der) for one in cluster_authorities(chain, anchors))
+    trusted = "".join(ssl.DER_cert_to_PEM_cert(cert.der) for cert in cluster_authorities(chain, anchors))
     loaded = tls.ssl_channel_credentials(trusted.encode(), *own)
     if tls is not grpc and (issuers := own_authorities(chain, anchors)):
         loaded.check_chain = partial(_reject_subordinates, issuers[0].der)
@@ -119,6 +122,6 @@ def channel_credentials(tls: Any, credentials: Credentials) -> Any:
 
 
 def _reject_subordinates(own_issuer: bytes, verified: Sequence[bytes]) -> None:
-    """Reject a node whose authority is below the client's own. If that is a company's root, the node is another cluster's."""
+    """Reject a node whose CA is below the client's own. Under a company's root, it is another cluster's node."""
     if own_issuer in verified[2:]:
         raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, UNLISTED_ISSUER)

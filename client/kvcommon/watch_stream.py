@@ -1,4 +1,4 @@
-"""A call of `KV.Watch` as `feeds` wants it, on asyncio and on threads: it owns its channel, and is always read."""
+"""Implements `WatchStream` for asyncio and for threads. A stream owns its channel and is always read."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvclient._status import error_from, failure_of_rpc_error
-from kvclient.errors import KvError, Unavailable
+from kvcommon.errors import KvError, Unavailable
+from kvcommon.status import error_from, failure_of_rpc_error
 from kvcommon.watch_client import OnEnd, OnResponse
 
 
 class AsyncWatchStream:
-    """Two tasks: one writes, one reads."""
+    """A watch stream with one task that writes and one that reads."""
 
     def __init__(self, channel: Any, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
         stub: Any = kv_pb2_grpc.KVStub(channel)
@@ -28,19 +28,19 @@ class AsyncWatchStream:
         )
 
     def send(self, request: kv_pb2.WatchRequest) -> None:
-        """Behind those before it."""
+        """Queue a request for sending."""
         self._requests.put_nowait(request)
 
     def cancel(self) -> None:
-        """Ends the call, and with it its tasks and its channel."""
+        """Cancel the RPC, which also ends the tasks and closes the channel."""
         self._call.cancel()
 
     async def ended(self) -> None:
-        """Waits for that."""
+        """Wait until the stream has ended."""
         await asyncio.wait((self._reader,))
 
     async def _write(self) -> None:
-        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):  # The reader sees why.
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):  # The reader reports the error.
             while True:
                 await self._call.write(await self._requests.get())
 
@@ -59,7 +59,7 @@ class AsyncWatchStream:
 
 
 class BlockingWatchStream:
-    """A thread that reads, and gRPC's, which writes."""
+    """A watch stream with a reader thread. The transport's thread writes."""
 
     def __init__(self, channel: grpc.Channel, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -71,15 +71,15 @@ class BlockingWatchStream:
         self._reader.start()
 
     def send(self, request: kv_pb2.WatchRequest) -> None:
-        """Behind those before it."""
+        """Queue a request for sending."""
         self._requests.put_nowait(request)
 
     def cancel(self) -> None:
-        """Ends the call, and with it its threads and its channel."""
+        """Cancel the RPC, which also ends the thread and closes the channel."""
         self._call.cancel()
 
     def ended(self) -> None:
-        """Waits for that."""
+        """Wait until the stream has ended."""
         self._reader.join()
 
     def _read(self, channel: grpc.Channel, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
@@ -97,6 +97,6 @@ class BlockingWatchStream:
 
 def _error_of(caught: Any, address: str, channel: Any) -> KvError:
     if caught is None:
-        return Unavailable("the stream of watches has ended", node=address)
+        return Unavailable("the watch stream has ended", node=address)
     failure = failure_of_rpc_error(caught, address, channel)
     return error_from(failure, is_write=False, key=None, node=address)

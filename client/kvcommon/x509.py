@@ -1,6 +1,7 @@
-"""Reads the validity period, the issuer, the URIs and the key type of certificates, without the `cryptography` package.
+"""Reads the validity period, issuer, URIs and key type of certificates without the `cryptography` package.
 
-The results only choose between the client's own files and explain failures. OpenSSL or BoringSSL verifies every certificate.
+The results only choose between the client's own files and explain failures. OpenSSL or BoringSSL verifies
+every certificate.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from typing import NamedTuple
 from kvcommon.cert_chain import trust_path
 
 GRPCIO_KEY_TYPES = ("RSA", "ECDSA P-256", "ECDSA P-384")
-"""The keys with which grpcio completes a handshake, as a client or as a server."""
+"""The key types with which grpcio completes a handshake, as a client or as a server."""
 KEY_TYPES = (*GRPCIO_KEY_TYPES, "ECDSA P-521", "Ed25519", "RSA-PSS")
-"""The keys with which kvwire does."""
+"""The key types with which kvwire completes a handshake."""
 GRPCIO_ISSUER_KEY_TYPES = (*GRPCIO_KEY_TYPES, "ECDSA P-521", "Ed25519")
-"""The keys of authorities whose signatures grpcio verifies."""
+"""The key types of CAs whose signatures grpcio can verify."""
 RSA_BITS_MIN = 2048
 
 _RSA = {"2a864886f70d010101": "RSA", "2a864886f70d01010a": "RSA-PSS"}
@@ -88,16 +89,16 @@ def describe_certificates(text: bytes) -> tuple[CertificateInfo, ...]:
     try:
         return tuple(map(_describe, certificates))
     except (ValueError, IndexError):
-        raise ValueError("contains a damaged certificate") from None
+        raise ValueError("contains a corrupt certificate") from None
 
 
 def chain_with_root(chain: bytes, authorities: bytes) -> tuple[CertificateInfo, ...]:
-    """Describe the certificates on the path from `chain` to its anchor in `authorities`. Both arguments are PEM texts."""
+    """Describe the certificates on the path from the PEM text `chain` to its anchor in `authorities`."""
     return tuple(trust_path(describe_certificates(chain), describe_certificates(authorities)))
 
 
 def issuer_key_types(chain: bytes, authorities: bytes) -> list[str]:
-    """Return the key types of the authorities that issued the certificates of `chain`. Both arguments are PEM texts."""
+    """Return the key types of the CAs that issued the certificates of `chain`. Both arguments are PEM texts."""
     issuers = {certificate.issuer for certificate in describe_certificates(chain)}
     known = (*describe_certificates(chain), *describe_certificates(authorities))
     return [certificate.key_type for certificate in known if certificate.subject in issuers]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 
-from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
@@ -123,9 +123,7 @@ def _check_key_types(own: Credentials) -> list[Finding]:
     key_type = describe_certificates(own.cert_chain)[0].key_type
     if key_type not in GRPCIO_KEY_TYPES:
         found = f"{CERTIFICATE} has a key of type {key_type}"
-    elif unsupported := set(issuer_key_types(own.cert_chain, own.ca_certs)) - set(
-        GRPCIO_ISSUER_KEY_TYPES
-    ):
+    elif unsupported := set(issuer_key_types(own.cert_chain, own.ca_certs)) - set(GRPCIO_ISSUER_KEY_TYPES):
         found = f"the authority of {CERTIFICATE} has a key of type {min(unsupported)}"
     else:
         return []

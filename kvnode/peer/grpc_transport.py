@@ -19,8 +19,8 @@ import grpc
 
 import kvwire
 from kvapi.v1 import members_pb2, replication_pb2
-from kvclient.errors import Unavailable
 from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.errors import Unavailable
 from kvcommon.transport import async_channel
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvcommon.watch_stream import AsyncWatchStream

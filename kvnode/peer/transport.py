@@ -12,7 +12,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, C
 from typing import Any, Protocol
 
 from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
-from kvclient.errors import Unavailable
+from kvcommon.errors import Unavailable
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.peer.header import PeerHeaders

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.errors import InvalidArgument
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.authenticator import Authenticator
 from kvnode.types import Seconds

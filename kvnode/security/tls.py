@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import kvwire
-from kvclient.errors import InvalidArgument
 from kvcommon.cert_chain import cluster_authorities, expiries, own_authorities, trust_path
 from kvcommon.certificates import Certificate, read_certificates
 from kvcommon.credential_expiry import Expiry, Urgency, most_urgent
@@ -21,6 +20,7 @@ from kvcommon.credentials import (
     Credentials,
     node_dns_name,
 )
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
-from kvclient.errors import KvError
+from kvcommon.errors import KvError
 from kvcommon.watch_client import WatchMultiplexer
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import rebuilt

@@ -117,8 +117,8 @@ class ScriptNodes(ExitStack):
             "is gone"
             if found.value is None
             else "stays"
-            if found.value.ttl is None
-            else f"has {found.value.ttl:.1f} s left"
+            if found.value.ttl_remaining is None
+            else f"has {found.value.ttl_remaining:.1f} s left"
         )
         self._say(f"{key} {what}, says {found.served.node}")
 
@@ -186,12 +186,12 @@ class ScriptNodes(ExitStack):
 
     def do_fenced(self, who: str) -> None:
         """A transaction arrives that this holder has sent, whenever."""
-        result = self._run(self._kv.txn().if_(self._locks[who].is_owner()).then(Put("result", who)).run())
+        result = self._run(self._kv.txn().if_(self._locks[who].is_owner()).then(Put("result", who)).commit())
         self._say(f"the write of {who} {'takes effect' if result else 'is refused'}")
 
     def do_line(self) -> None:
         """Who stands in it, and how many events all nodes have sent so far."""
-        line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
+        line = " ".join(ticket.text for ticket in self._run(self._kv.lock_queue("job", limit=99)))
         self._say(
             f"line: {line}; woken so far: {sum(self._cluster.node(name).watches.events_sent for name in self._cluster.nodes)}"
         )

@@ -119,7 +119,7 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                     ):
                         await mirror.wait_for(lambda keys=missing: set(mirror) == keys, 30)
                         assert mirror["k/a"].text == "saved"
-                    async with kv.watch(prefix="k/", resume=token) as changes:
+                    async with kv.watch(prefix="k/", resume_token=token) as changes:
                         while missing:
                             change = await changes.next(30)
                             assert change is not None, missing

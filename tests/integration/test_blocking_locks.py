@@ -22,6 +22,7 @@ from kvcommon.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.mirrors import assert_every_accessor_raises
+from tests.support.values import bytes_of
 
 
 @pytest.fixture
@@ -70,7 +71,7 @@ def test_threads_that_share_one_lock_object_exclude_each_other(kv: kvclient.Clie
 def test_threads_that_try_at_once_write_one_ticket(kv: kvclient.Client) -> None:
     """The others never join the queue."""
     locks = [kv.lock("tried") for _ in range(12)]
-    with kv.watch(prefix="lock/{tried}/", only="put") as tickets, ThreadPoolExecutor(len(locks)) as pool:
+    with kv.watch(prefix="lock/{tried}/", kinds="put") as tickets, ThreadPoolExecutor(len(locks)) as pool:
         assert sum(pool.map(lambda lock: lock.acquire(blocking=False), locks)) == 1
         kv.put("lock/{tried}/end", "", ttl=1)
         assert [tickets.next(20).key.endswith(b"/end") for _ in range(2)] == [False, True]
@@ -131,7 +132,7 @@ def test_shared_lock_object_that_is_interrupted_while_acquiring_stays_usable(kv:
     while interrupted(lock.acquire, number):
         if lock.owned():
             lock.release()
-        assert lock.acquire(timeout=30)
+        assert lock.acquire(wait_timeout=30)
         lock.release()
         number += 1
     assert number > 15
@@ -143,7 +144,7 @@ def test_dropped_lock_is_released_with_a_warning(
     """The application has probably forgotten to keep the object."""
     with caplog.at_level(logging.WARNING, "kvclient"):
         assert kv.lock("dropped", ttl=600).acquire()
-        assert kv.lock("dropped").acquire(timeout=30)
+        assert kv.lock("dropped").acquire(wait_timeout=30)
     assert "lock/{dropped} was garbage-collected" in caplog.text
 
 
@@ -155,8 +156,8 @@ def test_renewal_that_hangs_in_the_transport_is_replaced(
     monkeypatch.setattr(keepalive, "RENEW_TIMEOUT_S_MAX", 0.5)
     unblock = threading.Event()
     with harness.connect_sync(node, transport) as kv, kv.lock("hanging", ttl=6):
-        connection = kv._renewals.pool.get(node.endpoints[0])
-        assert connection not in kv._pool.connections.values()
+        connection = kv._context.keepalive.pool.get(node.endpoints[0])
+        assert connection not in kv._context.executor.pool.connections.values()
         stub = connection._stubs["kvapi.v1.KV"]
         renew = stub.Renew
         stub.Renew = lambda *arguments, **options: unblock.wait() and renew(*arguments, **options)
@@ -186,7 +187,7 @@ def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(
         lease.revoke()
         assert holder.lost.wait(30)
         node.up()
-        kv.barrier("standby", 2, timeout=60)
+        kv.barrier("standby", 2, wait_timeout=60)
         assert (waiting.result(), party.result(), standby.owned()) == (True, None, True)
     harness.until(lambda: not kv.count(prefix="leased/"))
 
@@ -236,7 +237,7 @@ def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playgrou
 
 def test_held_and_leaders_follow_the_holder_of_a_lock(kv: kvclient.Client) -> None:
     """A write that is guarded by `held` succeeds only until the release, and `leaders` yields each change."""
-    with closing(kv.leaders("fenced")) as leaders, kv.watch(prefix="fenced/") as changes:
+    with closing(kv.election("fenced").observe()) as leaders, kv.watch(prefix="fenced/") as changes:
         assert next(leaders) is None
         with kv.lock("fenced") as lock:
             assert next(leaders).revision == lock.fencing_token
@@ -252,7 +253,7 @@ def test_transaction_that_only_reads_in_its_turn_succeeds(kv: kvclient.Client) -
     seen: list[bytes | None] = []
 
     def body(transaction: kvclient.OptimisticTransaction) -> None:
-        seen.append(transaction.get("turn"))
+        seen.append(bytes_of(transaction.get("turn")))
         if len(seen) == 1:
             kv.put("turn", "changed")
 

@@ -95,7 +95,7 @@ async def test_mirror_watch_and_lease_survive_a_token_that_is_replaced_late(
         (tmp_path / "token").unlink()
         house.change(revoke_token=old.token[4:16])
         with pytest.raises(errors.Unauthenticated):
-            await done(mirror.wait_for(lambda: False, timeout=30))
+            await done(mirror.wait_for(lambda: False, wait_timeout=30))
         assert_every_accessor_raises(mirror, errors.Unauthenticated, "token")
         house.call("admin", "KV.Put", {"key": key.encode(), "value": b"meanwhile"})
         (tmp_path / "token").write_text(new.token)

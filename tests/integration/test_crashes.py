@@ -14,7 +14,7 @@ import pytest
 
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvclient import WriteState, SupersededReason
+from kvclient import SupersededReason, WriteState
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 

@@ -15,6 +15,7 @@ import kvclient
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.harness import running, until
+from tests.support.values import bytes_of
 
 STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
 """Its child holds standard output open for as long as it lives."""
@@ -38,14 +39,14 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
         kv.put("under-lock", "0")
 
         def count(_: int) -> None:
-            kv.barrier("threads", 4, timeout=30)
+            kv.barrier("threads", 4, wait_timeout=30)
             for _ in range(10):
-                with kv.lock("threads", timeout=30) as lock:
+                with kv.lock("threads", wait_timeout=30) as lock:
                     assert kv.lock_queue("threads")[0].revision == lock.fencing_token
                     kv.put("under-lock", str(int(kv.get("under-lock").value) + 1))
 
         list(pool.map(count, range(4)))
-        assert (kv.get("under-lock").text, next(kv.leaders("threads"))) == ("40", None)
+        assert (kv.get("under-lock").text, next(kv.election("threads").observe())) == ("40", None)
     for thread in (
         thread for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")
     ):
@@ -60,7 +61,7 @@ def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground
         try:
             with kvclient.connect_sync(sys.argv[1]) as kv, kv.lock("fork") as lock:
                 if child := os.fork():
-                    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), bool(lock.lost), len(kv.holders("fork")))
+                    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), bool(lock.lost), len(kv.lock_queue("fork")))
         except kvclient.LockLost:
             os._exit(7)
     """
@@ -89,11 +90,11 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         True,
         False,
     ]
-    with sync_client.watch(prefix="timed/", only="delete") as watch:
+    with sync_client.watch(prefix="timed/", kinds="delete") as watch:
         sync_client.delete("timed/n")
         sync_client.delete("timed/a")
         run(cluster, "put", "timed/stays", "1", "--ttl", 0.2)
-        assert sorted(watch.next(timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
+        assert sorted(watch.next(wait_timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
 
 
 def test_export_and_import_leave_leases_locks_and_barriers_alone(
@@ -122,7 +123,7 @@ def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: 
     kv = sync_client
     kv.put_many([("kept/k", "old"), ("kept/k", "1")], ttl=600)
     kv.compare_and_set("kept/k", "2", kv.get("kept/k").revision)
-    kv.run_in_transaction(lambda t: t.put("kept/k", t.get("kept/k") + b"0"))
+    kv.run_in_transaction(lambda t: t.put("kept/k", bytes_of(t.get("kept/k")) + b"0"))
     assert kv.batch().put("kept/k", "7", keep_ttl=True).increment("kept/k").run()[1].value == 8
     session = kv.session()
     session.put_many([("kept/e", "1"), ("kept/e", "2")], ttl=600, consistency="eventual")
@@ -160,10 +161,11 @@ def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: 
         text="then put keep/txn 2 keep-ttl\nthen increment keep/txn-not no-keep-ttl",
     )
     found = {
-        item.key.decode(): (item.text, item.ttl_remaining is not None) for item in sync_client.range(prefix="keep/")
+        item.key.decode(): (item.text, item.ttl_remaining is not None)
+        for item in sync_client.range(prefix="keep/")
     }
     assert found == dict.fromkeys(kept, ("2", True)) | dict.fromkeys(removed, ("2", False))
-    sync_client.delete(prefix="keep/")
+    sync_client.delete_prefix("keep/")
 
 
 def test_kvctl_lock_answers_the_exit_code_of_its_command(
@@ -172,7 +174,7 @@ def test_kvctl_lock_answers_the_exit_code_of_its_command(
     """Which has its input and output; or that the lock is held."""
     done = run(cluster, "lock", "code", "--", "sh", "-c", "cat; exit 42", text="through")
     assert (done.returncode, done.stdout, done.stderr) == (42, "through", "")
-    with sync_client.lock("code", timeout=0):
+    with sync_client.lock("code", wait_timeout=0):
         busy = run(cluster, "lock", "code", "--wait", 0, "--", "echo", "ran")
     assert (busy.returncode, busy.stdout, "lock/{code} is held" in busy.stderr) == (75, "", True)
 

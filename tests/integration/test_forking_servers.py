@@ -58,11 +58,11 @@ def test_child_of_a_process_that_used_grpcio_uses_kvwire(
 ) -> None:
     """grpcio 1.86.1 may crash in such a child. The test changes the process id and does not fork."""
     with harness.connect_sync(node, "grpcio") as kv:
-        (of_parent,) = kv._pool.connections.values()
+        (of_parent,) = kv._context.executor.pool.connections.values()
         with monkeypatch.context() as child:
             child.setattr(os, "getpid", lambda: 1)
             kv.put("in a child", "")
-            (of_child,) = kv._pool.connections.values()
+            (of_child,) = kv._context.executor.pool.connections.values()
             kv.close()
     of_parent.close()
     assert [isinstance(one.channel, kvwire.BlockingChannel) for one in (of_parent, of_child)] == [False, True]
@@ -157,4 +157,4 @@ def test_celery_pool_works_after_a_task_was_killed_for_its_time_limit(
         assert sender.wait(60) == 0
     expected = {b"celery/count": "6", b"celery/timeouts": "1"}
     with harness.connect_sync(node) as kv, kv.mirror("celery/") as seen, python(*worker, **variables):
-        seen.wait_for(lambda: {key: item.text for key, item in seen.items()} == expected, timeout=90)
+        seen.wait_for(lambda: {key: item.text for key, item in seen.items()} == expected, wait_timeout=90)

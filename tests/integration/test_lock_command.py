@@ -126,7 +126,7 @@ def test_daemon_of_the_command_is_gone_before_the_next_holder_begins(
     else:
         send = os.killpg if event.endswith("group") else os.kill
         send(process.pid, signal.SIGKILL if event.startswith("kill") else signal.SIGSTOP)
-    with sync_client.lock(lock.name, timeout=TIMEOUT_S):
+    with sync_client.lock(lock.name, wait_timeout=TIMEOUT_S):
         assert not daemon.is_running()
     process.send_signal(signal.SIGCONT)
     assert process.wait(TIMEOUT_S) == code

@@ -78,8 +78,8 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         cluster.start("n1")
         cluster.wait_serving()
         assert stored(cluster) == KEYS
-        with harness.connect_sync(cluster) as kv, kv.watch(key, resume=token) as watch:
-            assert [type(watch.next(timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
+        with harness.connect_sync(cluster) as kv, kv.watch(key, resume_token=token) as watch:
+            assert [type(watch.next(wait_timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
 
         start_and_await_refusal(cluster, "n2", f"To take it in: kvctl node add n2={n2.address}")
         run("kvctl", "node", "add", f"n2={n2.address}", "--wait", "--dir", str(cluster.directory))

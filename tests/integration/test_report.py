@@ -112,7 +112,9 @@ async def _load(cluster: Playground, clients: Path) -> str:
             await client.get(f"report/{number}")
             await client.put(f"report/later/{number}", "x", consistency="eventual")
         for number in range(TXNS):
-            await client.txn().then(kvclient.Put(f"a/{number}", "1"), kvclient.Put(f"b/{number}", "2")).commit()
+            await (
+                client.txn().then(kvclient.Put(f"a/{number}", "1"), kvclient.Put(f"b/{number}", "2")).commit()
+            )
         leader = harness.leader_name(cluster, b"report/0")
         cluster.kill(leader)
         await client.put("report/0", "again", timeout=harness.CONVERGENCE_TIMEOUT_S)

@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
-from kvclient._auth_channel import LOOK_INTERVAL_S
+from kvcommon.auth_channel import LOOK_INTERVAL_S
 from kvcommon.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.support import harness

@@ -86,7 +86,7 @@ async def test_many_thousand_writes_started_at_once_all_succeed(cluster: Playgro
     """The client queues what the cluster cannot take yet. Afterwards the keys are deleted together."""
     async with harness.connect(cluster) as client:
         written = await asyncio.gather(*(client.put(f"many/{number}", "x") for number in range(10_000)))
-        assert len(written) == 10_000 == await client.delete(prefix="many/")
+        assert len(written) == 10_000 == await client.delete_prefix("many/")
 
 
 async def _put_all(client: kvclient.AsyncClient, keys: list[bytes]) -> list[object]:

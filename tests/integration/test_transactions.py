@@ -19,6 +19,7 @@ from kvclient import Delete, Get, Key, Put, Range
 from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
 from tests.support import harness
+from tests.support.values import bytes_of
 
 ACCOUNTS = 12
 INITIAL = 100
@@ -130,8 +131,8 @@ async def _transfer(client: kvclient.AsyncClient, bank: Bank, name: str, rng: ra
     amount = rng.randint(1, 9)
 
     async def move(t: kvclient.AsyncOptimisticTransaction) -> None:
-        have = await t.get(source)
-        there = await t.get(target)
+        have = bytes_of(await t.get(source))
+        there = bytes_of(await t.get(target))
         assert have is not None
         assert there is not None
         t.put(source, str(int(have) - amount))

@@ -57,12 +57,12 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
     with harness.connect_sync(cluster) as kv:
         kv.put("threads/1", large)
         with kv.mirror("threads/") as mirror:
-            for change in kv.watch(prefix="threads/", snapshot=True, previous=True):
+            for change in kv.watch(prefix="threads/", snapshot=True, with_previous=True):
                 if change.previous is not None:
                     break
                 kv.put("threads/1", large[1:])
             assert (change.value, change.previous.value) == (large[1:], large)
-            mirror.wait_for(lambda: mirror["threads/1"].value == large[1:], timeout=10)
+            mirror.wait_for(lambda: mirror["threads/1"].value == large[1:], wait_timeout=10)
         harness.until(lambda: not metric(cluster, "kvnode_watches"))
     assert not [
         thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")
@@ -88,7 +88,7 @@ async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Pl
         await upsetting
         told: dict[bytes, list[int]] = {key: [] for key in keys}
         for _ in range(rounds * len(keys)):
-            change = await watch.next(timeout=20)
+            change = await watch.next(wait_timeout=20)
             told[change.key].append(int(change.value))
     assert told == dict.fromkeys(keys, list(range(1, rounds + 1)))  # noqa: RUF024
 
@@ -106,7 +106,7 @@ async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
                 kv_pb2.PutRequest(key=b"traced/e", consistency=kv_pb2.CONSISTENCY_EVENTUAL), metadata=metadata
             )
             await node.kv.Txn(kv_pb2.TxnRequest(then=[{"put": put} for put in puts]), metadata=metadata)
-            changes = [await watch.next(timeout=10) for _ in range(8)]
+            changes = [await watch.next(wait_timeout=10) for _ in range(8)]
             assert {change.traceparent[3:35] for change in changes} == {TRACE + flags}
             assert all(0 < change.delay.commit < change.delay.total for change in changes)
     async with harness.connect_node(cluster.node(changes[0].node).address) as node:
@@ -155,6 +155,6 @@ def test_loop_that_is_collected_within_the_sdk_ends_its_watch(cluster: Playgroun
         kv.put("collected", "")
         changes = iter(kv.watch("collected", snapshot=True))
         next(changes)
-        with kv._streams.mutex:
+        with kv._context.streams.mutex:
             del changes
         harness.until(lambda: not metric(cluster, "kvnode_watches"))

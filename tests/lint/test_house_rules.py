@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import tomllib
 
 from kvctl.app import COMMANDS
 from tests.support.source_files import PRODUCT, ROOT, imports, parse, place, python_files, text_files
@@ -194,10 +193,10 @@ def test_files_hold_no_leftovers_and_no_machine_paths() -> None:
 
 def test_versions_of_both_packages_agree() -> None:
     """Server and client are released together, and the server asks for a client of its own series."""
+    from kvclient import __version__ as client_version
     from kvnode import __version__
 
-    client = tomllib.loads((ROOT / "client/pyproject.toml").read_text())["project"]["version"]
-    assert client == __version__
+    assert client_version == __version__
 
 
 def test_makefile_help_lists_every_target() -> None:

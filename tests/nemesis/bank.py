@@ -17,6 +17,7 @@ import kvclient
 from kvclient import Get, Key, Put
 from tests.sim.history import Outcome
 from tests.sim.serializability import Seen, Transaction, check_serializability
+from tests.support.values import bytes_of
 
 from .record import History, Op, Recorder
 from .workload import FINAL_TIMEOUT_S, Client, Failure, Rotation, Workload
@@ -133,7 +134,7 @@ class Bank(Workload):
         async def body(t: Any) -> None:
             last[:] = [t]
             attempts.append({"writes": {}, "reads": {}})
-            values = {key: await t.get(key) for key in (source, target)}
+            values = {key: bytes_of(await t.get(key)) for key in (source, target)}
             if None in values.values():
                 return
             texts = {key: value.decode() for key, value in values.items()}

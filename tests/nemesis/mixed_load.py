@@ -110,9 +110,9 @@ class MixedLoad:
             await asyncio.sleep(began + 1 / rate - time.monotonic())
 
     async def _follow(self, over: asyncio.Event) -> None:
-        async with self._kv.watch(prefix="", previous=True, timeout=30) as changes:
+        async with self._kv.watch(prefix="", with_previous=True, timeout=30) as changes:
             while not over.is_set():
-                await changes.next(timeout=1)
+                await changes.next(wait_timeout=1)
 
     async def _print_progress(self) -> None:
         while True:
@@ -184,7 +184,7 @@ class MixedLoad:
     async def _lock(self, number: int) -> None:
         async def hold(timeout: float) -> None:
             with suppress(kvclient.LockTimeout):
-                async with self._kv.lock(f"job-{number}", ttl=TTL_S, timeout=timeout, on_loss="tell"):
+                async with self._kv.lock(f"job-{number}", ttl=TTL_S, wait_timeout=timeout, on_loss="notify"):
                     await asyncio.sleep(0.05)
 
         # Two contenders queue, and the third only tries.
@@ -197,7 +197,7 @@ class MixedLoad:
         watch = self._kv.watch(key) if random.random() < 0.5 else self._kv.watch(prefix=key, snapshot=True)
         async with watch as changes:
             await self._kv.put(key, "", ttl=TTL_S)
-            await changes.next(timeout=WAIT_S)
+            await changes.next(wait_timeout=WAIT_S)
 
     async def _new_client(self, number: int) -> None:
         async with harness.connect(self._cluster) as kv:
@@ -209,9 +209,12 @@ class MixedLoad:
     async def _blocking_client(self, number: int) -> None:
         def work() -> None:
             key = f"expiring/blocking/{number}"
-            with self._blocking.watch(key) as changes, self._blocking.lock(key, ttl=TTL_S, timeout=WAIT_S):
+            with (
+                self._blocking.watch(key) as changes,
+                self._blocking.lock(key, ttl=TTL_S, wait_timeout=WAIT_S),
+            ):
                 self._blocking.put(key, "", ttl=TTL_S)
-                changes.next(timeout=WAIT_S)
+                changes.next(wait_timeout=WAIT_S)
 
         await asyncio.to_thread(work)
 

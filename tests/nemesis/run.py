@@ -23,7 +23,7 @@ from typing import Any
 
 import kvclient
 from kvclient import Credentials
-from kvclient._auth_channel import authenticated
+from kvcommon.auth_channel import authenticated
 from kvcommon.hashing import shard_of
 from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground

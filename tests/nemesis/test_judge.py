@@ -258,9 +258,7 @@ def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
 # --- eventual writes ---------------------------------------------------------------------------------------------------
 
 
-def eventual_script(
-    state: WriteState = WriteState.APPLIED, shown: str = "b", elsewhere: str = "b"
-) -> Script:
+def eventual_script(state: WriteState = WriteState.APPLIED, shown: str = "b", elsewhere: str = "b") -> Script:
     """Two acknowledged writes, the second with this fate, and what two nodes show at the end."""
     script = Script()
     revisions = {"a": 1, "b": 2, "c": 3}

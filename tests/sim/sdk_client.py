@@ -33,8 +33,8 @@ from kvclient import (
     parse_uri,
 )
 from kvclient import types as sdk
-from kvclient._auth_channel import authenticated
 from kvclient._backend import async_ as backend
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 
@@ -83,7 +83,7 @@ def simulated_sdk(world: World) -> Iterator[None]:
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] == "kvclient":
+        if name.partition(".")[0] in ("kvclient", "kvcommon"):
             # The backend needs the real process id: a client that was made earlier would take another one for a fork.
             outside = (time,) if module is backend else (time, os)
             replaced += [
@@ -123,7 +123,7 @@ class SdkClient(Client):
         addresses = [members[name] for name in self.world.founders]
         endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
         return AsyncClient(
-            parse_uri(f"kv://{','.join(endpoints)}?pipeline={rng.choice((1, 2, 2, 8))}"), None, rng
+            parse_uri(f"kv://{','.join(endpoints)}?max_inflight={rng.choice((1, 2, 2, 8))}"), None, rng
         )
 
     async def reconnect(self, given: Sequence[str] = ()) -> None:
@@ -288,7 +288,15 @@ def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.Dele
 def _result(operation: kv_pb2.BatchOperation, result: Any) -> kv_pb2.BatchResult:
     kind = operation.WhichOneof("operation")
     if kind == "get":
-        nobody = sdk.Served("", sdk.ReplicaRole.UNSPECIFIED, None, 0, 0, 0, None)
+        nobody = sdk.Served(
+            node="",
+            role=sdk.ReplicaRole.UNSPECIFIED,
+            consistency=None,
+            shard=0,
+            revision=0,
+            hlc=0,
+            staleness=None,
+        )
         return kv_pb2.BatchResult(get=get_response(result, nobody if result is None else result.served))
     if kind == "put":
         return kv_pb2.BatchResult(put=put_response(result))

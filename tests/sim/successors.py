@@ -156,7 +156,7 @@ class Successor:
         """Check that a watch of the lost cluster is resynchronized, and so drops the keys that were lost."""
         view = dict(self._legacy.watched)
         waiting = set(range(self._world.config.cluster.shards))
-        async with client.kv.watch(prefix=CHAIN, resume=self._legacy.watch_token) as watch:
+        async with client.kv.watch(prefix=CHAIN, resume_token=self._legacy.watch_token) as watch:
             while waiting:
                 told = await watch.next(None)
                 if isinstance(told, Resync):

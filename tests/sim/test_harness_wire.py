@@ -12,7 +12,7 @@ import pytest
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient._backend.async_ import invoke
 from kvclient._backend.channels import ChannelClosed
-from kvclient._status import never_connected
+from kvcommon.status import never_connected
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.errors import Conflict
 from kvnode.grpc_status import abort, from_rpc_error

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvnode.runtime.driver
-from kvclient import AsyncClient
+from kvclient._async.executor import Executor
 from kvnode.config.settings import Log
 from kvnode.observability.logging import configure_logging
 from tests.sim.run import command, hash_elsewhere
@@ -114,7 +114,7 @@ def test_world_trace_does_not_depend_on_how_the_process_logged_before() -> None:
 @pytest.mark.slow
 def test_world_sdk_broken_on_purpose_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: an SDK that gives a write in doubt another request id, and so has it executed twice."""
-    on_failure = AsyncClient._on_failure
+    on_failure = Executor._on_failure
 
     def name_anew(self: Any, call: Any, *rest: Any) -> float | None:
         pause = on_failure(self, call, *rest)
@@ -123,5 +123,5 @@ def test_world_sdk_broken_on_purpose_is_caught(monkeypatch: pytest.MonkeyPatch) 
             self._request_ids.begin(call)
         return pause
 
-    monkeypatch.setattr(AsyncClient, "_on_failure", name_anew)
+    monkeypatch.setattr(Executor, "_on_failure", name_anew)
     assert any(not simulate(seed, "transactions").ok for seed in SDK_SEEDS)

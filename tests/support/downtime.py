@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 import kvclient
 from kvcommon.hashing import shard_of
 from tests.support import harness
+from tests.support.values import bytes_of
 
 VALUE = b"value"
 COUNTER = b"gaps/counter"
@@ -152,7 +153,7 @@ class Load:
     async def _increment(self, shard: int, name: bytes) -> list[bytes]:
         async def add(transaction: kvclient.AsyncOptimisticTransaction) -> None:
             for key in (self._key(COUNTER, 0), self._key(COUNTER, 1)):
-                value = await transaction.get(key)
+                value = bytes_of(await transaction.get(key))
                 transaction.put(key, str(int(value or 0) + 1))
 
         await self._client.run_in_transaction(add)

@@ -1,1 +1,1 @@
-"""The client on asyncio: the source from which `tools/unasync.py` makes the client on threads."""
+"""The client on asyncio: the source from which `tools/unasync.py` generates the blocking client."""

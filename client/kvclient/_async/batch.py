@@ -1,8 +1,4 @@
-"""Independent operations that are sent together.
-
-Owns the builder. Each operation has its own outcome. The writes of one key are applied in order. Nothing else is ordered (a
-get may or may not see a put of the same batch), and nothing is atomic.
-"""
+"""Batches: independent operations that are sent together."""
 
 from __future__ import annotations
 
@@ -11,40 +7,48 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from kvclient import _decoding as decoding
 from kvclient import _requests as requests
-from kvclient import types
-from kvclient._lease_requests import Duration, expiring
-from kvclient._requests import Call
+from kvclient._lease_requests import LeaseHandle, expiring
+from kvclient._requests import Call, consistency_of
 from kvclient._write_order import RecentWrites, rounds_of
-from kvclient.errors import DeadlineExceeded, KvError, QueueTimeout, Overloaded, Unavailable
+from kvclient.errors import DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
 from kvclient.types import (
-    StrOrBytes,
     Consistency,
     ConsistencyLike,
     DeleteResult,
+    Duration,
     IncrementResult,
     PutResult,
+    StrOrBytes,
     Value,
     WriteConsistency,
-    consistency_of,
 )
 
 Result = PutResult | DeleteResult | IncrementResult | Value | None | KvError
-"""Of one operation; None: the key of a get does not exist."""
+"""The outcome of one operation of a batch. A get of a missing key yields None."""
 
 
 class AsyncBatch:
-    """Operations to run together: `results = await kv.batch().put("a", "1").get("b").run()`."""
+    """A builder for independent operations that are sent together. Create it with `kv.batch()`.
 
-    def __init__(
+    A batch is not atomic, and each operation has its own outcome. The writes of one key are applied in order.
+    Nothing else is ordered, so a get may or may not see a put of the same batch.
+
+    Example:
+        results = await kv.batch().put("a", "1").get("b").run()
+    """
+
+    def __init__(  # noqa: DOC101, DOC103
         self,
-        execute_many: Callable[[list[Call], float | None], Awaitable[list[Any | KvError]]],
+        execute_many: Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]],
         default_read: Consistency,
     ) -> None:
         self._execute_many = execute_many
         self._default_read = default_read
         self._calls: list[Call] = []
         self._decoders: list[Callable[[Any], Result]] = []
+        self._leases: list[tuple[Call, LeaseHandle]] = []
         self._ran = False
 
     def __len__(self) -> int:
@@ -57,25 +61,66 @@ class AsyncBatch:
         *,
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
-        lease: int | None = None,
+        lease: LeaseHandle | int | None = None,
         keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
     ) -> AsyncBatch:
-        """Add a write; as the client's `put`, `lease` by its id."""
+        """Add a put. The arguments mean the same as in the client's `put`.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            value: Up to 1 MiB. Give either this or `json`.
+            json: A document to store as JSON instead of `value`.
+            ttl: Seconds after which the key is deleted.
+            lease: A lease or its id. The key is deleted when the lease ends.
+            keep_ttl: If True, a key that has a TTL or a lease keeps it.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
+                strong writes only.
+            acks: The number of replicas that must store an eventual write before it returns. The default is
+                1.
+
+        Returns:
+            This batch, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
         call = requests.put_call(
             key, requests.content(value, json), consistency_of(consistency), if_revision, acks
         )
-        return self._add(expiring(call, ttl, lease, keep_ttl), types.put_result_from)
+        self._add(expiring(call, ttl, lease, keep_ttl), decoding.put_result_from)
+        if isinstance(lease, LeaseHandle):
+            self._leases.append((call, lease))
+        return self
 
     def get(
-        self, key: StrOrBytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None
+        self,
+        key: StrOrBytes,
+        *,
+        consistency: ConsistencyLike | None = None,
+        max_staleness: Duration | None = None,
     ) -> AsyncBatch:
-        """Add a read; as the client's `get`."""
+        """Add a get.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+
+        Returns:
+            This batch, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
         level = requests.read_consistency(consistency, max_staleness, self._default_read)
         call = requests.get_call(key, level, max_staleness)
-        return self._add(call, partial(types.value_from, key=call.request.key))
+        return self._add(call, partial(decoding.value_from, key=call.request.key))
 
     def delete(
         self,
@@ -85,9 +130,25 @@ class AsyncBatch:
         if_revision: int | None = None,
         acks: int | None = None,
     ) -> AsyncBatch:
-        """Add a deletion; as the client's `delete`."""
+        """Add a delete.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
+                strong writes only.
+            acks: The number of replicas that must store an eventual write before it returns. The default is
+                1.
+
+        Returns:
+            This batch, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
         call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
-        return self._add(call, types.delete_result_from)
+        return self._add(call, decoding.delete_result_from)
 
     def increment(
         self,
@@ -101,25 +162,54 @@ class AsyncBatch:
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
     ) -> AsyncBatch:
-        """Add an addition to a number; as the client's `increment`."""
+        """Add an increment. The arguments mean the same as in the client's `increment`.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            by: The amount to add, which may be negative.
+            min: Add nothing if the sum would be less than this.
+            max: Add nothing if the sum would be greater than this.
+            ttl: Seconds after which the key is deleted. It applies only if the key has no TTL or lease yet.
+            keep_ttl: If False, `ttl` replaces the key's TTL or lease.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            acks: The number of replicas that must store an eventual write before it returns. The default is
+                1.
+
+        Returns:
+            This batch, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is invalid.
+        """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return self._add(expiring(call, ttl, None, keep_ttl), types.increment_result_from)
+        return self._add(expiring(call, ttl, None, keep_ttl), decoding.increment_result_from)
 
-    async def run(self, *, timeout: float | None = None) -> list[Result]:
-        """Run all operations concurrently. The results come in the order of the operations: each is a value, or the `KvError`
-        with which that operation failed.
+    async def run(self, *, timeout: Duration | None = None) -> list[Result]:
+        """Run all operations concurrently, in as many RPCs as they need. A batch can be run only once.
 
-        A write waits for the previous write of the same key, unless both are increments. If that one timed out, the later
-        write is not sent and fails with `QueueTimeout`.
+        A write waits for the previous write of the same key, unless both are increments. If that one timed
+        out, the later write is not sent and fails with `QueueTimeout`.
 
-        A batch runs once, then raises `InvalidArgument`. Any number of operations may be in it: they leave in as many calls as
-        needed, a node's together.
+        Args:
+            timeout: Seconds for all operations together. None applies the client's default to each chunk of
+                them.
+
+        Returns:
+            For each operation, in the order in which they were added, its result or the `KvError` that it
+            failed with.
+
+        Raises:
+            InvalidArgument: The batch was already run.
+            LeaseExpired: The lease object of a put is lost. No operation was sent.
         """
         if self._ran:
             raise requests.invalid(
-                "batch", "was run already; a second run would repeat its writes: build a new one"
+                "batch", "was already run, and a second run would repeat its writes; build a new one"
             )
         self._ran = True
+        for call, lease in self._leases:
+            call.request.lease = await lease.id_for(call.request.key, timeout=timeout)
         now = time.monotonic()
         for call in self._calls:
             call.started = now
@@ -129,8 +219,8 @@ class AsyncBatch:
             for response, decode in zip(responses, self._decoders, strict=True)
         ]
 
-    async def _run_rounds(self, timeout: float | None) -> list[Any | KvError]:
-        """Send the operations round by round, and return their responses or errors in the order in which they were added."""
+    async def _run_rounds(self, timeout: Duration | None) -> list[Any | KvError]:
+        """Send the operations round by round. Return their responses or errors in their original order."""
         rounds = rounds_of(self._calls)
         if len(rounds) == 1:
             return await self._execute_many(self._calls, timeout)
@@ -151,12 +241,12 @@ class AsyncBatch:
                 continue
             calls = list(sent.values())
             recent.attach(calls)
-            answers = await self._execute_many(calls, left)
-            recent.on_results(calls, answers)
-            responses.update(zip(sent, answers, strict=True))
-            for call, answer in zip(calls, answers, strict=True):
-                if call.method.is_write and _has_timed_out(answer):
-                    timed_out[call.key] = answer
+            outcomes = await self._execute_many(calls, left)
+            recent.on_results(calls, outcomes)
+            responses.update(zip(sent, outcomes, strict=True))
+            for call, outcome in zip(calls, outcomes, strict=True):
+                if call.method.is_write and _has_timed_out(outcome):
+                    timed_out[call.key] = outcome
         return [responses[index] for index in range(len(self._calls))]
 
     def _add(self, call: Call, decode: Callable[[Any], Result]) -> AsyncBatch:
@@ -165,16 +255,16 @@ class AsyncBatch:
         return self
 
 
-def _has_timed_out(answer: Any | KvError) -> bool:
-    """Return whether a write may still take effect, or was retried until its time ran out."""
-    return isinstance(answer, (DeadlineExceeded, Overloaded, Unavailable)) or (
-        isinstance(answer, KvError) and not answer.definite
+def _has_timed_out(outcome: Any | KvError) -> bool:
+    """Return True if a write may still take effect, or was retried until its deadline."""
+    return isinstance(outcome, (DeadlineExceeded, Overloaded, Unavailable)) or (
+        isinstance(outcome, KvError) and not outcome.definite
     )
 
 
 def _not_sent(call: Call, cause: KvError | None) -> QueueTimeout:
     error = QueueTimeout(
-        "not sent, because time ran out for the earlier operations of the batch; send it again", key=call.key
+        "not sent, because earlier operations of the batch used up the timeout; send it again", key=call.key
     )
     error.__cause__ = cause
     return error

@@ -1,31 +1,27 @@
-"""Operations on more keys than one batch has.
-
-Owns how they are cut into batches, and what the caller is told where one of them fails. Never holds more than one batch.
-"""
+"""Splits writes, reads and deletes of many keys into batches or pages. Only one is in memory at a time."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvclient._backend import async_ as _backend
-from kvclient._requests import RANGE_LIMIT_MAX, Call, delete_call, invalid, quoted
+from kvclient._requests import Call, delete_call, invalid, quoted
 from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import StrOrBytes, Consistency, KeyValue, RangePage
+from kvclient.types import Consistency, Duration, KeyValue, RangePage
 
-if TYPE_CHECKING:
-    from kvclient._async.operations import AsyncOperations
+ExecuteMany = Callable[[list[Call], Duration | None], Awaitable[list[Any | KvError]]]
 
 BATCH_OPERATIONS_MAX = 1_000
 BATCH_SIZE_BYTES_MAX = 8 * 1024 * 1024
-"""Of keys and values; one item more may be in it."""
+"""The size of the keys and values of a batch. The last item of a batch may exceed it."""
 
 
 async def put_many(
-    kv: AsyncOperations, items: _backend.Pairs, encode: Callable[..., Call], timeout: float | None
+    execute_many: ExecuteMany, items: _backend.Pairs, encode: Callable[..., Call], timeout: Duration | None
 ) -> int:
-    """Write `items`, batch by batch; returns how many. Raises the first error in their order, with its `position`."""
+    """Write `items` and return their number. Raise the error of the first failed item, with its `position`."""
     written = 0
     recent = RecentWrites()
     try:
@@ -33,10 +29,10 @@ async def put_many(
             last = last_puts(calls)
             sent = list(last.values())
             recent.attach(sent)
-            answers = await kv._execute_many(sent, timeout)
-            recent.on_results(sent, answers)
-            # An item that was replaced shares the outcome of the last item of its key, so `position` never skips it.
-            outcomes = dict(zip(last, answers, strict=True))
+            results = await execute_many(sent, timeout)
+            recent.on_results(sent, results)
+            # A replaced item shares the outcome of the last item of its key, so `position` never skips it.
+            outcomes = dict(zip(last, results, strict=True))
             for call in calls:
                 if isinstance(outcome := outcomes[call.key], KvError):
                     raise outcome
@@ -52,7 +48,7 @@ async def put_many(
 async def _batches(
     items: _backend.Pairs, encode: Callable[..., Call]
 ) -> AsyncIterator[tuple[list[Call], Exception | None]]:
-    """The writes, and with the last of them what ended `items` too early: a wrong item, or an error of their source."""
+    """Yield batches of puts. The last batch comes with the exception that ended `items` early, if any."""
     calls: list[Call] = []
     size_bytes = 0
     try:
@@ -78,7 +74,7 @@ def _fields(item: Any) -> Sequence[Any]:
 async def read_range(
     read_page: Callable[..., Awaitable[RangePage]], limit: int | None, page_items: int
 ) -> AsyncIterator[KeyValue]:
-    """Yield at most `limit` keys of a range, and read each page of `page_items` keys when it is needed."""
+    """Yield at most `limit` keys of a range, and read each page when it is needed."""
     token = b""
     left = limit
     while left is None or left > 0:
@@ -92,26 +88,23 @@ async def read_range(
             left -= len(page.items)
 
 
-async def delete_prefix(kv: AsyncOperations, prefix: StrOrBytes, level: Consistency, timeout: float | None) -> int:
-    """Delete all keys with `prefix`, page by page; returns how many. Raises the first error."""
-    is_session = kv._default_read is Consistency.SESSION
-    read = Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level
+async def delete_range(
+    read_page: Callable[..., Awaitable[RangePage]],
+    execute_many: ExecuteMany,
+    level: Consistency,
+    timeout: Duration | None,
+) -> int:
+    """Delete the keys of a range page by page, and return their number. Raise the first error."""
     deleted = 0
     token = b""
     while True:
-        page = await kv.range_page(
-            prefix=prefix,
-            limit=RANGE_LIMIT_MAX,
-            page_token=token,
-            keys_only=True,
-            consistency=read,
-            timeout=timeout,
-        )
+        page = await read_page(page_token=token)
         calls = [delete_call(item.key, level, None, None) for item in page.items]
-        for answer in await kv._execute_many(calls, timeout):
-            if isinstance(answer, KvError):
-                raise answer
-            deleted += answer.found or level is Consistency.EVENTUAL  # (Which does not know what it deletes.)
+        for result in await execute_many(calls, timeout):
+            if isinstance(result, KvError):
+                raise result
+            # An eventual delete does not report whether it found the key.
+            deleted += result.found or level is Consistency.EVENTUAL
         token = page.next_page_token
         if not token:
             return deleted

@@ -1,11 +1,11 @@
-"""One node: its channel, its lane, and the calls that carry operations to it.
+"""Sends operations to one node, batches concurrent ones, and translates failures into `KvError`.
 
-Owns sending and the meaning of what comes back. Never retries, never chooses a node.
+A connection never retries and never chooses a node.
 
 Invariants:
-- A slot that was taken is released, whatever happens to the caller.
-- Every ticket gets its answer or its error once; a caller that left takes nobody with it.
-- A write whose caller stops waiting after it was sent is an `OutcomeUnknown`, before that a definite error.
+- An RPC slot is always released, even if its caller is cancelled.
+- Every queued call gets its response or its error exactly once. A cancelled caller does not affect others.
+- A write whose caller times out is an `OutcomeUnknown` if it was sent, and a definite error otherwise.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from kvclient._backend.channels import ChannelClosed
 from kvclient._batcher import DONE, Batcher, QueuedCall
 from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
-from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import RpcSpans, ServerAttributes
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, QueueTimeout
 from kvclient.uri import ClusterUri
 from kvcommon.lease_ids import boot_time
+from kvcommon.status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 
 
 class Connection:
-    """Carries operations to one node."""
+    """The channel to one node, and the queue of operations that wait for it."""
 
     def __init__(
         self, address: str, settings: ClusterUri, health: NodeHealth, background: _backend.Background
     ) -> None:
         self.address = address
-        self._place = ServerAttributes(address)
+        self._server = ServerAttributes(address)
         self._health = health
         self._background = background
         self._mutex = _backend.Mutex()
-        self._alarm = _backend.TimerWheel()
+        self._timers = _backend.TimerWheel()
         self._batcher = Batcher(settings.max_inflight)
         self._closed = False
         self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
@@ -53,73 +53,73 @@ class Connection:
         self._batch = stubs[BATCH.service].Batch
 
     async def run(self, call: Call) -> Any:
-        """Carry one operation; returns its response message. Raises `KvError`."""
+        """Send one operation and return its response message. Raise `KvError` if it fails."""
         if not call.method.batched:
             call.sent = boot_time()
             return await self._send_alone(call)
-        ticket = QueuedCall(call)
+        queued = QueuedCall(call)
         try:
             with self._mutex:
-                batches = self._batcher.offer((ticket,))
-                is_alone = batches == [[ticket]]
+                batches = self._batcher.offer((queued,))
+                is_alone = batches == [[queued]]
                 if not is_alone:
-                    ticket.queued_at = time.monotonic()
-                    ticket.future = _backend.Future(self._alarm)
-            if is_alone:  # A slot was free, and nobody waited: it goes out by itself, at once.
+                    queued.queued_at = time.monotonic()
+                    queued.future = _backend.Future(self._timers)
+            if is_alone:  # A slot was free and the queue was empty, so no batching is needed.
                 return await self._send_alone(call)
             if batches:
                 self._send(batches)
-            return await self.wait(ticket)
+            return await self.wait(queued)
         finally:
-            if ticket.future is None:
-                self._release(ticket)
+            if queued.future is None:
+                self._release(queued)
 
     def start(self, calls: Sequence[Call]) -> list[QueuedCall]:
-        """Begin to carry many; `wait` for each ticket, or `abandon` it. When it is closed they fail at once."""
-        tickets = [QueuedCall(call, _backend.Future(self._alarm)) for call in calls]
+        """Queue several operations. The caller must `wait` for each result or `abandon` it."""
+        entries = [QueuedCall(call, _backend.Future(self._timers)) for call in calls]
         with self._mutex:
-            batches = None if self._closed else self._batcher.offer(tickets)
+            batches = None if self._closed else self._batcher.offer(entries)
         if batches is None:
-            for ticket in tickets:
-                ticket.error = self._closed_error(ticket.call, False)
-                self._wake(ticket)
-            return tickets
+            for queued in entries:
+                queued.error = self._closed_error(queued.call, False)
+                self._wake(queued)
+            return entries
         now = time.monotonic()
-        for ticket in tickets:
-            ticket.queued_at = now
+        for queued in entries:
+            queued.queued_at = now
         for batch in batches:
             self._start(batch)
-        return tickets
+        return entries
 
-    async def wait(self, ticket: QueuedCall) -> Any:
-        """The response message of a queued operation, until its deadline. Raises `KvError`."""
+    async def wait(self, queued: QueuedCall) -> Any:
+        """Wait for a queued operation until its attempt's deadline, and return its response message."""
         try:
-            await ticket.future.wait(ticket.call.attempt_deadline)
+            await queued.future.wait(queued.call.attempt_deadline)
         finally:
-            withdrawn = self.abandon(ticket)
-        if ticket.state != DONE:
+            withdrawn = self.abandon(queued)
+        if queued.state != DONE:
             self._reclaim()
-            call = ticket.call
+            call = queued.call
             if withdrawn:
                 raise QueueTimeout(
-                    "time ran out before the operation was sent", key=call.key, node=self.address
+                    "the timeout expired before the operation was sent", key=call.key, node=self.address
                 )
-            late = DeadlineExceeded("no answer in time", key=call.key, node=self.address)
+            late = DeadlineExceeded("no response before the deadline", key=call.key, node=self.address)
             raise unknown(late) if call.method.is_write else late
-        if ticket.error is not None:
-            raise ticket.error
-        return ticket.response
+        if queued.error is not None:
+            raise queued.error
+        return queued.response
 
-    def abandon(self, ticket: QueuedCall) -> bool:
-        """Nobody waits for it any more. True: it was not sent and will not be."""
+    def abandon(self, queued: QueuedCall) -> bool:
+        """Stop waiting for an operation. Return True if it was not sent and never will be."""
         with self._mutex:
-            is_withdrawn = self._batcher.withdraw(ticket)
+            is_withdrawn = self._batcher.withdraw(queued)
         if is_withdrawn:
-            ticket.call.queued_s += time.monotonic() - ticket.queued_at
+            queued.call.queued_s += time.monotonic() - queued.queued_at
         return is_withdrawn
 
-    def ask_topology(self, timeout: float, on_topology: Callable[[Any, KvError | None], None]) -> None:
-        """Ask for the cluster's map without waiting; `on_topology(topology, error)` follows, with one of them None."""
+    def fetch_topology(self, timeout: float, on_topology: Callable[[Any, KvError | None], None]) -> None:
+        """Request the cluster map in the background, then call `on_topology` with the map or an error."""
         call = topology_call()
 
         def on_done(response: Any, error: Exception | None) -> None:
@@ -128,22 +128,24 @@ class Connection:
         self._background.call(self._stubs[call.method.service].Topology, call.request, timeout, None, on_done)
 
     async def close(self) -> None:
-        """Fail what waits, cancel what is under way."""
+        """Fail the queued operations and cancel the RPCs in flight."""
         with self._mutex:
             self._closed = True
             waiting = self._batcher.drain()
-        for ticket in waiting:
-            ticket.error = self._closed_error(ticket.call, False)
-            self._wake(ticket)
+        for queued in waiting:
+            queued.error = self._closed_error(queued.call, False)
+            self._wake(queued)
         await _backend.close_channel(self.channel)
 
     async def _send_alone(self, call: Call) -> Any:
-        """One operation, one call."""
+        """Send one operation in its own RPC."""
         started = time.monotonic()
         timeout = call.attempt_deadline - started
         if timeout <= 0:
-            raise QueueTimeout("time ran out before the operation was sent", key=call.key, node=self.address)
-        span = None if call.span is None else call.span.start_call(started, self._place, {})
+            raise QueueTimeout(
+                "the timeout expired before the operation was sent", key=call.key, node=self.address
+            )
+        span = None if call.span is None else call.span.start_call(started, self._server, {})
         method = getattr(self._stubs[call.method.service], call.method.name)
         try:
             response = await _backend.invoke(method, call.request, timeout, _tracing.metadata_of(span))
@@ -170,22 +172,24 @@ class Connection:
         self._send(batches)
 
     def _send(self, batches: list[list[QueuedCall]]) -> None:
-        """Send what waited for a slot."""
+        """Send batches that have waited for a slot."""
         now = time.monotonic()
         for batch in batches:
-            for ticket in batch:
-                ticket.call.queued_s += now - ticket.queued_at
+            for queued in batch:
+                queued.call.queued_s += now - queued.queued_at
             self._start(batch)
 
     def _start(self, batch: list[QueuedCall]) -> None:
-        """Send queued operations in one call, whose slot is taken; `_on_done` follows."""
-        calls = [ticket.call for ticket in batch]
+        """Start the RPC of a batch that has a slot. `_on_done` runs when it completes."""
+        calls = [queued.call for queued in batch]
         now = time.monotonic()
         timeout = max(call.attempt_deadline for call in calls) - now
         if timeout <= 0:
-            self._fail(batch, QueueTimeout("time ran out before the operation was sent", node=self.address))
+            self._fail(
+                batch, QueueTimeout("the timeout expired before the operation was sent", node=self.address)
+            )
             return
-        departure = _tracing.start_rpc(calls, now, self._place)
+        spans = _tracing.start_rpc(calls, now, self._server)
         if len(calls) == 1:
             method = getattr(self._stubs[calls[0].method.service], calls[0].method.name)
             request = calls[0].request
@@ -195,74 +199,77 @@ class Connection:
             add = request.operations.add
             for call in calls:
                 getattr(add(), call.method.batched).CopyFrom(call.request)
-            if departure is not None:
-                departure.inject(request)
+            if spans is not None:
+                spans.inject(request)
 
         def on_done(response: Any, error: Exception | None) -> None:
-            self._on_done(batch, response, error, departure)
+            self._on_done(batch, response, error, spans)
 
-        metadata = departure.metadata if departure is not None else None
+        metadata = spans.metadata if spans is not None else None
         self._background.call(method, request, timeout, metadata, on_done)
 
     def _on_done(
-        self, batch: list[QueuedCall], response: Any, error: Exception | None, departure: RpcSpans | None
+        self, batch: list[QueuedCall], response: Any, error: Exception | None, spans: RpcSpans | None
     ) -> None:
-        """A call for queued operations ended: free its slot first, so that the next leaves, then hand out the results."""
-        answered = time.monotonic()
+        """Complete a batch. Release its slot first, so that the next batch is sent before callers resume."""
+        completed_at = time.monotonic()
         self._release(batch[0])
         if error is not None:
-            for ticket in batch:
-                ticket.error = self._error_of_any(ticket.call, error)
+            for queued in batch:
+                queued.error = self._error_of_any(queued.call, error)
         else:
             self._health.on_response()
-            self._read(batch, response)
-        if departure is not None:
-            departure.end(
-                answered, batch[0].error if error is not None else None, [ticket.error for ticket in batch]
+            self._distribute(batch, response)
+        if spans is not None:
+            spans.end(
+                completed_at,
+                batch[0].error if error is not None else None,
+                [queued.error for queued in batch],
             )
-        for ticket in batch:
-            self._wake(ticket)
+        for queued in batch:
+            self._wake(queued)
 
-    def _read(self, batch: list[QueuedCall], response: Any) -> None:
-        """Take each operation's response, or its error, from what the call returned."""
+    def _distribute(self, batch: list[QueuedCall], response: Any) -> None:
+        """Distribute an RPC's response to the operations of its batch."""
         if len(batch) == 1:
-            self._take(batch[0], response)
+            self._set_response(batch[0], response)
             return
         results = response.results
         if len(results) != len(batch):
-            mismatch = InternalError(f"{len(results)} results for {len(batch)} operations", node=self.address)
-            for ticket in batch:
-                ticket.error = unknown(mismatch) if ticket.call.method.is_write else mismatch
+            mismatch = InternalError(
+                f"the node returned {len(results)} results for {len(batch)} operations", node=self.address
+            )
+            for queued in batch:
+                queued.error = unknown(mismatch) if queued.call.method.is_write else mismatch
             return
-        for ticket, result in zip(batch, results, strict=True):
-            call = ticket.call
+        for queued, result in zip(batch, results, strict=True):
+            call = queued.call
             kind = result.WhichOneof("result")
             if kind == call.method.batched:
-                self._take(ticket, getattr(result, kind))
+                self._set_response(queued, getattr(result, kind))
             else:
-                failure = failure_of_operation(
-                    result.error
-                )  # An answer of another kind reads as an error without a reason.
-                ticket.error = error_from(
+                # A result of the wrong kind is decoded as an error without a reason.
+                failure = failure_of_operation(result.error)
+                queued.error = error_from(
                     failure, is_write=call.method.is_write, key=call.key, node=self.address
                 )
 
-    def _take(self, ticket: QueuedCall, response: Any) -> None:
-        ticket.response = response
-        if ticket.call.method is GET:
+    def _set_response(self, queued: QueuedCall, response: Any) -> None:
+        queued.response = response
+        if queued.call.method is GET:
             self._batcher.on_value(len(response.value))
 
-    def _wake(self, ticket: QueuedCall) -> None:
-        """Its response or its error is there."""
-        ticket.state = DONE
-        if ticket.future is not None:  # (Its caller was interrupted before it could wait.)
-            ticket.future.set()
+    def _wake(self, queued: QueuedCall) -> None:
+        """Mark an operation as done and wake its caller."""
+        queued.state = DONE
+        if queued.future is not None:  # It is None if the caller was interrupted before it could wait.
+            queued.future.set()
 
     def _fail(self, batch: list[QueuedCall], error: KvError) -> None:
         self._release(batch[0])
-        for ticket in batch:
-            ticket.error = error
-            self._wake(ticket)
+        for queued in batch:
+            queued.error = error
+            self._wake(queued)
 
     def _error_of_any(self, call: Call, error: Exception) -> KvError:
         if isinstance(error, grpc.RpcError):

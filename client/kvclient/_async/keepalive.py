@@ -1,9 +1,9 @@
-"""Renews a client's leases and revokes them, in the background and on connections that no caller shares.
+"""Renews and revokes a client's leases in the background, on connections that the application does not use.
 
 Invariants:
-- A part's deadline moves only when a renewal has been answered, and it counts from before that renewal was sent.
-- A lease is lost permanently when its deadline passes on this machine's clock, whatever the nodes say or fail to say. The only
-  exception is a provisional lease, on which nothing relies yet.
+- A shard lease's deadline moves only after a successful renewal, and counts from before that was sent.
+- A lease is lost permanently when its deadline passes on this machine's clock, regardless of the nodes. The
+  only exception is a provisional lease, on which nothing relies yet.
 - A revocation does not depend on its caller, so cancelling or interrupting the caller does not stop it.
 """
 
@@ -40,12 +40,12 @@ from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
 logger = logging.getLogger("kvclient")
 
 POLL_S = 0.25
-"""The interval at which the clock is read. Timers stand still while a machine sleeps, but deadlines do not."""
+"""The interval at which the clock is read. Timers stop while a machine sleeps, but deadlines do not."""
 RENEW_TIMEOUT_S_MIN = 1.5
 RENEW_TIMEOUT_S_MAX = 6.0
-"""A renewal's timeout is a third of what is left of its leases, within these bounds."""
+"""A renewal's timeout is a third of the time that its leases have left, within these bounds."""
 HUNG_AFTER_S = 0.5
-"""A renewal that has not ended this long after its deadline hangs in the transport."""
+"""A renewal that is still in flight this long after its deadline is stuck in the transport."""
 RETRY_S = 0.1
 RETRY_UNAUTHENTICATED_S = 0.5
 
@@ -59,34 +59,35 @@ class ShardLease:
     lease: LeaseState
     id: int
     anchor: bytes
-    """A key of the shard."""
+    """A key in the shard, by which requests are routed."""
     drift: float
     execute: Execute
     deadline: float = 0.0
     renew_at: float = 0.0
     """Infinite while a renewal is in flight."""
     is_revoked: bool = False
-    """Whether its revocation has been started."""
+    """True once the revocation has been started."""
 
 
 class LeaseState:
     """The client's record of one lease. The mutex of `LeaseKeepAlive` guards it.
 
     Args:
-        renewals: Renews the lease.
+        keepalive: Renews the lease.
         ttl: Seconds for which the holder may rely on the lease after a renewal.
-        delay: Seconds that the cluster keeps the lease beyond `ttl`.
-        is_provisional: The lease only keeps a waiter's queue entry. It is renewed until the cluster reports that it has ended.
+        delay: Seconds for which the cluster keeps the lease beyond `ttl`.
+        is_provisional: True if the lease only keeps a waiter's queue entry. It is then renewed until the
+            cluster reports that it has ended.
     """
 
     def __init__(
-        self, renewals: LeaseKeepAlive, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
+        self, keepalive: LeaseKeepAlive, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
     ) -> None:
-        self.keepalive = renewals
+        self.keepalive = keepalive
         self.ttl = ttl
         self.delay = delay
         self.is_provisional = is_provisional
-        self.changed = _backend.Condition(renewals.mutex)
+        self.changed = _backend.Condition(keepalive.mutex)
         self.parts: dict[int, ShardLease] = {}
         self.granting: set[int] = set()
         """The shards in which a grant is in flight."""
@@ -106,7 +107,7 @@ class LeaseState:
 
     @property
     def deadline(self) -> float:
-        """The `boot_time` until which all parts live for certain."""
+        """The `boot_time` until which the lease is certain to be live in all of its shards."""
         return min((part.deadline for part in list(self.parts.values())), default=math.inf)
 
     @property
@@ -116,7 +117,7 @@ class LeaseState:
 
     @property
     def is_late(self) -> bool:
-        """Whether `lost_at` has passed."""
+        """True if `lost_at` has passed."""
         return boot_time() >= self.lost_at
 
     @property
@@ -134,9 +135,13 @@ class LeaseKeepAlive:
     """
 
     def __init__(
-        self, uri: ClusterUri, home: _backend.LoopBinding, new_pool: Callable[[], ConnectionPool], rng: random.Random
+        self,
+        uri: ClusterUri,
+        binding: _backend.LoopBinding,
+        new_pool: Callable[[], ConnectionPool],
+        rng: random.Random,
     ) -> None:
-        self.binding = home
+        self.binding = binding
         self.mutex = _backend.Mutex()
         self.pool = new_pool()
         self._uri = uri
@@ -146,7 +151,7 @@ class LeaseKeepAlive:
         self._parts: dict[ShardLease, None] = {}
         self._next_at = math.inf
         self._scheduler: _backend.Task | None = None
-        self._jobs = _backend.TaskGroup("kvclient leases")
+        self._tasks = _backend.TaskGroup("kvclient leases")
         self._in_flight: dict[tuple[ShardLease, ...], float] = {}
         """The renewals in flight, each with the time at which it counts as hung."""
         self._revoking: set[ShardLease] = set()
@@ -156,22 +161,23 @@ class LeaseKeepAlive:
         self._is_closed = False
 
     def add(self, part: ShardLease, sent: float) -> None:
-        """Start to renew a part whose grant was sent at the `boot_time` `sent`. Raises `ClientClosed`."""
+        """Start to renew a shard lease whose grant was sent at the `boot_time` `sent`."""
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
         self._on_renewed(part, sent)
         part.lease.parts[shard_of_lease(part.id)] = part
         self._parts[part] = None
         if self._scheduler is None or not self._scheduler.is_running():
-            self._scheduler = self._jobs.start(self._run)
+            self._scheduler = self._tasks.start(self._run)
 
     def bind(self, lease: LeaseState, owner: object, description: str) -> None:
         """End the lease when `owner` is garbage-collected."""
-        # The garbage collector runs on any thread, also on one that holds the mutex. So the callback only leaves a note.
+        # The garbage collector may run on a thread that holds the mutex, so the callback only queues the
+        # lease.
         lease.owner = weakref.ref(owner, lambda _: self._orphans.append((lease, description)))
 
     def promote(self, lease: LeaseState) -> bool:
-        """Let the holder rely on a provisional lease. Return False if too little of it is certain to be left."""
+        """Let the holder rely on a provisional lease. Return False if too little of its TTL is left."""
         if lease.end_reason or lease.deadline - boot_time() < lease.ttl / 3:
             return False
         lease.is_provisional = False
@@ -179,9 +185,10 @@ class LeaseKeepAlive:
         return True
 
     async def release(self, lease: LeaseState, wait_s: float = math.inf) -> None:
-        """End a lease and revoke its parts in parallel. Wait for that for one timeout of the client, or `wait_s` seconds.
+        """End a lease and revoke it in all of its shards concurrently.
 
-        A shard that is known to be unreachable is not waited for.
+        Wait for the revocations for at most `wait_s` seconds and the client's default timeout. Do not wait
+        for a shard that is known to be unreachable.
         """
         if self.binding.is_gone():
             return
@@ -199,7 +206,7 @@ class LeaseKeepAlive:
                 await lease.changed.wait(until)
 
     async def close(self) -> None:
-        """End all leases, wait for their revocation for at most one timeout of the client, and close the connections."""
+        """End all leases, wait at most the client's default timeout for their revocation, and disconnect."""
         until = time.monotonic() + self._uri.timeout
         with self.mutex:
             for part in list(self._parts):
@@ -209,7 +216,7 @@ class LeaseKeepAlive:
             while self._is_revoking(self._revoking) and time.monotonic() < until:
                 await self._changed.wait(until)
         await self.pool.close()
-        await self._jobs.ended(time.monotonic() + HUNG_AFTER_S)
+        await self._tasks.ended(time.monotonic() + HUNG_AFTER_S)
 
     # ---- ending leases ----------------------------------------------------------------------------------------------
 
@@ -224,7 +231,10 @@ class LeaseKeepAlive:
             lease.on_lost = None
 
     def _lose(self, part: ShardLease, reason: str) -> None:
-        """End a lease because of one part. That part is left to expire, because its holder may not have stopped yet."""
+        """End a lease because it failed in one shard.
+
+        In that shard it is left to expire, because its holder may not have stopped yet.
+        """
         if not part.lease.end_reason:
             self._end(part.lease, reason)
             self._revoke_all(other for other in part.lease.parts.values() if other is not part)
@@ -248,12 +258,12 @@ class LeaseKeepAlive:
     def _revoke_all(self, parts: Iterable[ShardLease]) -> None:
         for part in parts:
             if not self._is_closed and not part.is_revoked:
-                self._jobs.start(partial(self._revoke, part))
+                self._tasks.start(partial(self._revoke, part))
                 part.is_revoked = True
                 self._revoking.add(part)
 
     async def _revoke(self, part: ShardLease) -> None:
-        """Revoke a part. Retry for one TTL, after which a cluster that was running has expired it."""
+        """Revoke a shard lease. Retry for one TTL, after which a running cluster has expired it anyway."""
         until = time.monotonic() + part.lease.ttl
         while not self.binding.is_gone():
             error = None
@@ -269,13 +279,12 @@ class LeaseKeepAlive:
                     self._changed.notify_all()
                 if error is None or self._is_closed or self._is_permanent(error) or time.monotonic() >= until:
                     return
-            await _backend.sleep(_pause_after(error))
+            await _backend.sleep(_backoff_after(error))
 
     def _is_permanent(self, error: KvError) -> bool:
         if isinstance(error, Unauthenticated):
-            return (
-                self._uri.credentials.directory is None
-            )  # A token or certificate in a directory may be replaced.
+            # A token or certificate in a directory may be replaced.
+            return self._uri.credentials.directory is None
         return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
 
     def _note_outcome(self, part: ShardLease, error: KvError | None) -> None:
@@ -323,7 +332,7 @@ class LeaseKeepAlive:
             shard_of_lease(part.id): [] for part in self._parts if part.renew_at <= now
         }
         for part in self._parts:
-            # Parts that are halfway to their renewal join the call, so that a shard's leases fall into step.
+            # Leases that are halfway to their renewal join the call, so that a shard's renewals coincide.
             if part.renew_at <= now + part.lease.ttl / 6 and shard_of_lease(part.id) in due:
                 due[shard_of_lease(part.id)].append(part)
                 part.renew_at = math.inf
@@ -334,14 +343,14 @@ class LeaseKeepAlive:
         self._next_at = min((*moments, *self._in_flight.values()), default=math.inf)
 
     def _replace_connections(self, now: float) -> None:
-        """Leave a hung renewal behind, and repeat all renewals in flight on new connections."""
-        self._jobs.start(self.pool.close)
+        """Abandon a stuck renewal, and repeat all renewals in flight on new connections."""
+        self._tasks.start(self.pool.close)
         self.pool = self._new_pool()
         for parts in self._in_flight:
             for part in parts:
                 if part in self._parts:
                     part.renew_at = now
-                    part.lease.renewal_error = "a renewal did not end by its deadline"
+                    part.lease.renewal_error = "a renewal did not complete by its deadline"
         self._in_flight.clear()
 
     def _start_renewal(self, parts: tuple[ShardLease, ...], now: float) -> None:
@@ -349,7 +358,7 @@ class LeaseKeepAlive:
             max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX
         )
         self._in_flight[parts] = now + timeout + HUNG_AFTER_S
-        self._jobs.start(partial(self._renew, parts, timeout, self.pool))
+        self._tasks.start(partial(self._renew, parts, timeout, self.pool))
 
     async def _renew(self, parts: tuple[ShardLease, ...], timeout: float, pool: ConnectionPool) -> None:
         call = renew_call(parts[0].anchor, [part.id for part in parts])
@@ -364,11 +373,11 @@ class LeaseKeepAlive:
             del self._in_flight[parts]
             for part in parts:
                 self._expire_if_late(part.lease, boot_time())
-            living = [part for part in parts if part in self._parts]
+            live = [part for part in parts if part in self._parts]
             if isinstance(outcome, KvError):
-                self._on_failure(living, outcome)
+                self._on_failure(live, outcome)
             else:
-                self._on_response(living, outcome, call.sent)
+                self._on_response(live, outcome, call.sent)
 
     def _on_failure(self, parts: list[ShardLease], error: KvError) -> None:
         for part in parts:
@@ -377,7 +386,7 @@ class LeaseKeepAlive:
                 self._lose(part, f"its lease may not be renewed: {error.message}")
             else:
                 part.lease.renewal_error = error.message
-                part.renew_at = boot_time() + _pause_after(error)
+                part.renew_at = boot_time() + _backoff_after(error)
                 self._wake_at(part.renew_at)
 
     def _on_response(self, parts: list[ShardLease], response: kv_pb2.RenewResponse, sent: float) -> None:
@@ -397,5 +406,5 @@ class LeaseKeepAlive:
                     part.lease.changed.notify_all()
 
 
-def _pause_after(error: KvError) -> float:
+def _backoff_after(error: KvError) -> float:
     return RETRY_UNAUTHENTICATED_S if isinstance(error, Unauthenticated) else RETRY_S

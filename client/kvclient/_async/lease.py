@@ -1,43 +1,54 @@
-"""Leases as the application uses them. `renewals` keeps them alive."""
+"""Leases as the application uses them. The `keepalive` module renews them."""
 
 from __future__ import annotations
 
 import math
 import time
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
+from kvclient._async.context import ClientContext
 from kvclient._async.keepalive import LeaseState, ShardLease
-from kvclient._lease_requests import grant_call
-from kvclient._requests import key_bytes
+from kvclient._lease_requests import LeaseHandle, grant_call
+from kvclient._requests import key_bytes, wait_seconds
 from kvclient.errors import DeadlineExceeded, LeaseExpired
-from kvclient.types import StrOrBytes
+from kvclient.types import Duration, StrOrBytes
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import boot_time
 
-if TYPE_CHECKING:
-    from kvclient._async.client import AsyncClient
 
+class AsyncLossEvent:
+    """An event that is set when a lease or a lock has ended, or may have.
 
-class Lost:
-    """An event that is set when a lease has ended.
-
-    `if lease.lost:` reads the clock itself, so it is also correct in a process that has just woken up.
+    The event is true when it is set. Testing it reads the clock, so `if lease.lost:` is also correct in a
+    process that has just been resumed.
     """
 
-    def __init__(self, state: LeaseState) -> None:
+    def __init__(self, state: LeaseState) -> None:  # noqa: DOC101, DOC103
         self._state = state
 
     def is_set(self) -> bool:
-        """Return True if the lease has ended or may have. Makes no call."""
+        """Check the event without sending a request.
+
+        Returns:
+            True if the lease has ended or may have.
+        """
         return bool(self._state.loss_reason())
 
     __bool__ = is_set
 
-    async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the lease is lost or `timeout` seconds pass. Return True if it is lost."""
+    async def wait(self, wait_timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost.
+
+        Args:
+            wait_timeout: Seconds to wait. None waits indefinitely.
+
+        Returns:
+            True if the lease is lost, False if the time ran out first.
+        """
         state = self._state
-        until = math.inf if timeout is None else time.monotonic() + timeout
+        wait_s = wait_seconds(wait_timeout)
+        until = math.inf if wait_s is None else time.monotonic() + wait_s
         if not self:
             with state.keepalive.mutex:
                 while not state.end_reason and time.monotonic() < until:
@@ -45,20 +56,16 @@ class Lost:
         return self.is_set()
 
 
-class AsyncLease:
-    """A lease for keys on any shards, made by `kv.lease`.
+class AsyncLease(LeaseHandle):
+    """A lease, whose keys are deleted when it ends. Create it with `kv.lease`.
 
-    The client renews the lease until it is revoked or the client is closed. Leaving `async with` revokes it. A lease that was
-    entered and never left is revoked when this object is garbage-collected.
+    The client renews the lease until it is revoked or the client is closed. Leaving `async with` revokes it.
+    A lease that was entered and never left is revoked when this object is garbage-collected.
     """
 
-    def __init__(
-        self, client: AsyncClient, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
-    ) -> None:
-        client._enter_process()
-        self.ttl = ttl
-        self._client = client
-        self._state = LeaseState(client._renewals, ttl, delay, is_provisional=is_provisional)
+    def __init__(self, context: ClientContext, state: LeaseState) -> None:  # noqa: DOC101, DOC103
+        self._context = context
+        self._state = state
 
     async def __aenter__(self) -> Self:
         self._state.keepalive.bind(self._state, self, "a lease")
@@ -70,37 +77,51 @@ class AsyncLease:
         await self.revoke()
 
     @property
-    def lost(self) -> Lost:
-        """Set when the lease's keys may be gone, because it was revoked or a part of it was not renewed in time."""
-        return Lost(self._state)
+    def ttl(self) -> float:
+        """The seconds for which the lease lives after each renewal."""
+        return self._state.ttl
+
+    @property
+    def lost(self) -> AsyncLossEvent:
+        """The event that is set when the lease was revoked or not renewed in time, so its keys may be gone."""
+        return AsyncLossEvent(self._state)
 
     @property
     def ttl_remaining(self) -> float:
-        """The seconds for which the lease will not expire, whatever happens."""
+        """The seconds for which the lease will not expire, even if it is not renewed again."""
         if self.lost:
             return 0.0
         return max(0.0, min(self._state.deadline - boot_time(), self.ttl))
 
     def check(self) -> None:
-        """Raise `LeaseExpired` if the lease is lost. Makes no call."""
-        if reason := self._state.loss_reason():
-            raise LeaseExpired(f"the lease is over: {reason}")
+        """Verify that the lease is still live, without sending a request.
 
-    async def id_for(self, key: StrOrBytes, *, timeout: float | None = None) -> int:
-        """Return the lease's id in the shard of `key`, for `Put` and batches. The first use in a shard makes a call.
+        Raises:
+            LeaseExpired: The lease is lost or was revoked.
+        """
+        if reason := self._state.loss_reason():
+            raise LeaseExpired(f"the lease has ended: {reason}")
+
+    async def id_for(self, key: StrOrBytes, *, timeout: Duration | None = None) -> int:
+        """Get the lease's id in the shard of a key. The first use in a shard sends a request.
+
+        Writes accept the lease object itself, so the id is needed only to pass the lease to another program.
 
         Args:
             key: A key that is to be written with this lease.
-            timeout: Seconds for the call; by default the client's timeout.
+            timeout: Seconds for the request. None uses the client's default.
+
+        Returns:
+            The id, which is valid for all keys in that shard.
 
         Raises:
-            LeaseEnded: The lease is lost or was revoked.
+            LeaseExpired: The lease is lost or was revoked.
         """
         state = self._state
         raw = key_bytes(key)
-        deadline = self._client.deadline_of(timeout)
+        deadline = self._context.deadline(timeout)
         self.check()
-        shard = shard_of(raw, await self._client._count_shards(deadline))
+        shard = shard_of(raw, await self._context.executor.topology.count_shards(deadline))
         is_first = False
         try:
             with state.keepalive.mutex:
@@ -121,18 +142,21 @@ class AsyncLease:
         return state.parts[shard].id
 
     async def revoke(self) -> None:
-        """End the lease and delete its keys, in all shards at once.
+        """End the lease and delete its keys, in all shards concurrently.
 
-        Waits for at most the client's timeout and raises nothing. If the cluster cannot be reached, or the caller is cancelled,
-        the revocation continues in the background; if that fails too, the lease expires.
+        This waits for at most the client's default timeout and raises nothing. If the cluster is unreachable
+        or the caller is cancelled, the revocation continues in the background. If that fails too, the lease
+        expires.
         """
         await self._state.keepalive.release(self._state)
 
-    async def _grant(self, shard: int, key: bytes, timeout: float | None) -> None:
+    async def _grant(self, shard: int, key: bytes, timeout: Duration | None) -> None:
         state = self._state
         call = grant_call(key, self.ttl + state.delay)
-        response = await self._client._execute(call, timeout)
-        part = ShardLease(state, response.lease, key, response.clock_drift_max, self._client._execute_at_once)
+        response = await self._context.execute(call, timeout)
+        part = ShardLease(
+            state, response.lease, key, response.clock_drift_max, self._context.execute_unqueued
+        )
         with state.keepalive.mutex:
             if not state.end_reason:
                 state.keepalive.add(part, call.sent)

@@ -1,6 +1,6 @@
-"""Waiting for one's turn, as `_window` decides.
+"""Makes operations wait until the client's adaptive concurrency limit admits them.
 
-Invariant: a caller that leaves, at any point, takes nobody's turn with it.
+Invariant: a caller that is cancelled at any point does not delay other callers.
 """
 
 from __future__ import annotations
@@ -12,70 +12,70 @@ from kvclient._concurrency_limit import AdaptiveLimit, Permit
 
 
 class Limiter:
-    """Of one client, whose operations may take `timeout` seconds from their turn on."""
+    """Adds waiting and locking to an `AdaptiveLimit`. `timeout` is the client's default in seconds."""
 
     def __init__(self, timeout: float) -> None:
         self._limit = AdaptiveLimit(timeout)
         self._mutex = _backend.Mutex()
-        self._alarm = _backend.TimerWheel()
-        self._pace = _backend.Deferred(self._admit)
+        self._timers = _backend.TimerWheel()
+        self._deferred_admit = _backend.Deferred(self._admit)
 
     @property
     def size_max(self) -> int:
-        """Operations that may take a turn together."""
+        """The number of operations that one permit should cover at most."""
         return self._limit.limit
 
-    async def acquire(self, admission: Permit) -> None:
-        """Wait until it is `admission`'s turn, or its deadline has passed. `leave` must follow in any case."""
+    async def acquire(self, permit: Permit) -> None:
+        """Wait until `permit` is admitted or its deadline passes. `release` must follow in either case."""
         now = time.monotonic()
         with self._mutex:
-            may_be_next = self._limit.enter(admission, now)
+            may_be_next = self._limit.enter(permit, now)
         if may_be_next:
-            await self._pace.run()
-        if not admission.is_admitted:
-            await self._wait(admission, now)
+            await self._deferred_admit.run()
+        if not permit.is_admitted:
+            await self._wait(permit, now)
 
-    def release(self, admission: Permit) -> None:
-        """It is over, or nobody waits for it any more."""
+    def release(self, permit: Permit) -> None:
+        """Release a permit, or withdraw one that is still waiting."""
         with self._mutex:
-            self._limit.leave(admission)
+            self._limit.leave(permit)
         if self._limit.waiting:
             self._admit()
 
-    def release_during_backoff(self, admission: Permit) -> None:
-        """It failed, not for too much load, and is tried again."""
+    def release_during_backoff(self, permit: Permit) -> None:
+        """Stop counting a permit whose operation failed for another reason than overload and will be retried."""
         with self._mutex:
-            self._limit.release_during_backoff(admission)
+            self._limit.release_during_backoff(permit)
         self._admit()
 
     def on_success(self, sent: float) -> None:
-        """What was sent at `sent` went well."""
+        """Record a successful attempt that was sent at the monotonic time `sent`."""
         self._limit.on_success(sent, time.monotonic())
 
     def on_overload(self, sent: float, now: float) -> None:
-        """A node had too much to do for what was sent at `sent`."""
+        """Record that a node was overloaded for an attempt that was sent at the monotonic time `sent`."""
         with self._mutex:
             self._limit.on_overload(sent, now)
 
     def _admit(self) -> None:
         with self._mutex:
             admitted = self._limit.admit(time.monotonic())
-        for admission in admitted:
-            if admission.future is not None:
-                admission.future.set()
+        for permit in admitted:
+            if permit.future is not None:
+                permit.future.set()
 
-    async def _wait(self, admission: Permit, since: float) -> None:
-        recording = admission.calls[0].span
-        if recording is not None:
-            recording.start_attempt(1, None)
+    async def _wait(self, permit: Permit, since: float) -> None:
+        span = permit.calls[0].span
+        if span is not None:
+            span.start_attempt(1, None)
         try:
             while True:
                 with self._mutex:
-                    if admission.is_admitted or time.monotonic() >= admission.deadline:
+                    if permit.is_admitted or time.monotonic() >= permit.deadline:
                         break
-                    admission.future = _backend.Future(self._alarm)
-                await admission.future.wait(min(admission.deadline, time.monotonic() + _backend.WAKEUP_CHECK_S))
+                    permit.future = _backend.Future(self._timers)
+                await permit.future.wait(min(permit.deadline, time.monotonic() + _backend.WAKEUP_CHECK_S))
         finally:
             waited = time.monotonic() - since
-            for call in admission.calls:
+            for call in permit.calls:
                 call.queued_s += waited

@@ -1,7 +1,7 @@
-"""A mirror: a mapping in this process that follows some keys of the store.
+"""Mirrors: local mappings that follow a set of keys in the store.
 
-Invariant: what it has of a shard is that shard's state at one entry of its log, and never goes back: a transaction's changes
-there, and the rows of a resync, take effect together.
+Invariant: a mirror's view of a shard is that shard's state at one log index, and never goes back. The changes
+of a transaction in that shard, and the rows of a resync, take effect together.
 """
 
 from __future__ import annotations
@@ -11,48 +11,58 @@ import os
 import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from copy import copy
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from kvapi.v1 import kv_pb2
+from kvclient._async.context import ClientContext
 from kvclient._async.subscription import Subscription
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
-from kvclient._requests import invalid
+from kvclient._decoding import key_value_from
+from kvclient._requests import invalid, wait_seconds
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvclient.types import StrOrBytes, KeyValue, key_value_from
+from kvclient.types import Duration, KeyValue, StrOrBytes
 from kvcommon.hashing import shard_of
 
-if TYPE_CHECKING:
-    from kvclient._async.client import AsyncClient
-
 DENIAL_POLL_S = 1.0
-"""The interval at which `wait_for` checks whether the nodes refuse the mirror's credentials."""
+"""The interval at which `wait_for` checks whether the nodes reject the mirror's credentials."""
 
 
 class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
-    """A mapping that follows the keys with a prefix, made by `kv.mirror`. It is complete once it is entered.
+    """A read-only mapping that follows the keys with a prefix. Create it with `kv.mirror`.
 
-    Reading it makes no call, and works while the cluster is unreachable; `stale_for` tells for how long that has been so. A
-    mirror that has stopped following raises `KvError` from every accessor and never returns old values. Keys are looked up as
-    text or bytes, and iterated as bytes, in order.
+    The mirror is complete once it is entered. Reading it sends no request and works while the cluster is
+    unreachable, and `stale_for` reports for how long that has been so. A mirror that has stopped following
+    the store raises `KvError` from every accessor instead of returning old values. Keys are looked up as str
+    or bytes, and iterated as bytes, in order.
 
-    In a forked child, a blocking mirror subscribes again at its first use. On asyncio, call `await mirror.open()` there.
+    In a forked child, a blocking mirror subscribes again at its first use. An asyncio mirror must be opened
+    again with `open`.
     """
 
-    def __init__(self, client: AsyncClient, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
-        super().__init__(client, request, timeout)
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, request: kv_pb2.WatchRequest, timeout: Duration | None
+    ) -> None:
+        super().__init__(context, request, timeout)
         self._pid = 0
-        """The process in which the subscription is complete; 0 until the mirror has been opened."""
+        """The process in which the subscription is complete, or 0 until the mirror has been opened."""
 
     def _reset(self) -> None:
         super()._reset()
         self._rows: dict[int, dict[bytes, KeyValue]] = {}
         self._staged: dict[int, dict[bytes, KeyValue | None]] = {}
-        """Both by shard; None: deleted."""
+        """The changes of an incomplete transaction or resync, by shard. None stands for a delete."""
         self._version = 0
 
     async def open(self) -> Self:
-        """Load the keys and start to follow them; `async with` calls this. Raises `KvError` if no node serves them in time."""
+        """Load the keys and start to follow them. `async with` calls this.
+
+        Returns:
+            This mirror.
+
+        Raises:
+            KvError: No node served the keys within the timeout.
+        """
         if self._pid not in (0, os.getpid()) and not self._is_closed:
             await self._resubscribe()
         else:
@@ -68,7 +78,7 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
 
     @property
     def stale_for(self) -> float:
-        """The seconds for which changes may not have reached this process; infinite if the mirror has stopped following."""
+        """The seconds for which changes may not have arrived. It is infinite if the mirror has stopped."""
         try:
             self._check_opened()
         except KvError:
@@ -85,7 +95,7 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
                 "the mirror was closed; keep mirror.copy() to use its contents afterwards", definite=True
             )
         if not self._pid:
-            raise invalid("watch", "has not begun: enter it with `async with`, or call open()")
+            raise invalid("mirror", "is not open; enter it with `async with`, or call open()")
         if self._pid != os.getpid():
             message = (
                 "this mirror was opened before the process forked; call `await mirror.open()` in the child"
@@ -96,7 +106,7 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
                 "the mirror does not follow the store, because its event loop is not running", definite=True
             )
         error = self._error or next(
-            (feed.denial for feed in self._feeds.values() if feed.denial is not None), None
+            (watch.denial for watch in self._shard_watches.values() if watch.denial is not None), None
         )
         if error is not None:
             raise copy(error)
@@ -121,32 +131,49 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
             return sum(map(len, self._rows.values()))
 
     def items(self) -> ItemsView[bytes, KeyValue]:
-        """Of a `copy`."""
+        """List the keys and values.
+
+        Returns:
+            The items of a `copy`, which later changes do not affect.
+        """
         return self.copy().items()
 
     def values(self) -> ValuesView[KeyValue]:
-        """Of a `copy`."""
+        """List the values.
+
+        Returns:
+            The values of a `copy`, which later changes do not affect.
+        """
         return self.copy().values()
 
     def copy(self) -> dict[bytes, KeyValue]:
-        """What it has now, which changes no more."""
+        """Take a snapshot of the mirror.
+
+        Returns:
+            A dict in key order, which later changes do not affect.
+        """
         self._check_opened()
         with self._mutex:
             items = [item for rows in self._rows.values() for item in rows.items()]
         return dict(sorted(items))
 
-    async def wait_for(self, condition: Callable[[], object], timeout: float | None = None) -> None:
-        """Wait until `condition()` is true. It is evaluated now and after each change.
+    async def wait_for(self, condition: Callable[[], object], wait_timeout: Duration | None = None) -> None:
+        """Wait until `condition()` is true. It is evaluated at once and after each change.
 
         Args:
-            condition: Usually reads this mirror.
-            timeout: Seconds to wait; None waits forever.
+            condition: A function that usually reads this mirror.
+            wait_timeout: Seconds to wait. None waits indefinitely.
 
         Raises:
-            DeadlineExceeded: The timeout has passed.
+            DeadlineExceeded: The condition was not met in time.
             KvError: The mirror has stopped following the store.
+
+        Example:
+            await flags.wait_for(lambda: "flag/ready" in flags, wait_timeout=10)
         """
-        until = self._client.until(timeout)
+        self._context.until(None)
+        wait_s = wait_seconds(wait_timeout)
+        until = math.inf if wait_s is None else time.monotonic() + wait_s
         evaluated = None
         while True:
             self._check_opened()
@@ -156,14 +183,11 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
             evaluated = version
             with self._mutex:
                 if time.monotonic() >= until:
-                    raise DeadlineExceeded(
-                        f"the mirror has not become what was waited for within {timeout} s"
-                    )
+                    raise DeadlineExceeded(f"the condition was not met within {wait_s or 0:g} s")
                 if version == self._version and self._error is None and not self._is_closed:
                     await self._changed.wait(min(until, time.monotonic() + DENIAL_POLL_S))
 
-    def on_response(self, response: kv_pb2.WatchResponse) -> None:
-        """See `Sink`."""
+    def _on_response(self, response: kv_pb2.WatchResponse) -> None:
         shard = response.served.shard
         state = response.state
         if state == kv_pb2.WATCH_STATE_MARK:
@@ -177,20 +201,20 @@ class AsyncMirror(Subscription, Mapping[StrOrBytes, KeyValue]):
             elif not item.tentative:
                 staged[item.key] = key_value_from(item) if event.kind == kv_pb2.EVENT_KIND_PUT else None
             if state == kv_pb2.WATCH_STATE_EVENTS and not event.more:
-                _take_effect(staged, rows)
+                _apply_staged(staged, rows)
         if state == kv_pb2.WATCH_STATE_RESET:
             staged.clear()
         elif state == kv_pb2.WATCH_STATE_SYNCED:
             rows.clear()
-            _take_effect(staged, rows)
+            _apply_staged(staged, rows)
             self._starting.discard(shard)
-        self._streams.feeds.on_read(self._feeds[shard], response.cost)
+        self._streams.multiplexer.on_read(self._shard_watches[shard], response.cost)
         self._progress += shard in self._starting
         self._version += 1
         self._changed.notify_all()
 
 
-def _take_effect(staged: dict[bytes, KeyValue | None], rows: dict[bytes, KeyValue]) -> None:
+def _apply_staged(staged: dict[bytes, KeyValue | None], rows: dict[bytes, KeyValue]) -> None:
     for key, item in staged.items():
         if item is None:
             rows.pop(key, None)

@@ -1,65 +1,54 @@
-"""The operations that clients and sessions have in common.
-
-Owns their signatures and defaults. Never sends: `_execute` and `_execute_many` of the class that uses this do.
-"""
+"""The key-value operations that clients and sessions share."""
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, ClassVar, TypeVar, overload
 
+from kvclient import _decoding as decoding
 from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._async import bulk
 from kvclient._async.batch import AsyncBatch
-from kvclient._async.lease import AsyncLease
-from kvclient._async.transaction import AsyncOptimisticTransaction, Reservation
+from kvclient._async.context import ClientContext
+from kvclient._async.transaction import AsyncOptimisticTransaction
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
-from kvclient._lease_requests import Duration, expiring
-from kvclient._requests import Call, invalid, quoted, read_consistency
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
+from kvclient._lease_requests import LeaseHandle, expiring
+from kvclient._requests import Call, consistency_of, invalid, quoted, read_consistency
+from kvclient._reservation import Reservation
+from kvclient.errors import Conflict, DeadlineExceeded, KvError
 from kvclient.types import (
-    StrOrBytes,
     Consistency,
     ConsistencyLike,
+    Duration,
     KeyValue,
     RangePage,
+    StrOrBytes,
     WriteConsistency,
-    consistency_of,
 )
 
 T = TypeVar("T")
 
 PAGE_ITEMS = 500
-"""Items that an iteration asks for at a time."""
+"""The number of keys that `range` fetches per page."""
 
 
 class AsyncOperations:
-    """Everything one can do with keys.
-
-    Keys and values are bytes, or str, which is sent as UTF-8. `timeout` is in seconds, for all attempts together; without it
-    the client's holds. All operations raise `kvclient.errors.KvError`; a write that may have happened raises `OutcomeUnknown`.
-    """
+    """Reads and writes keys. Every operation can raise a `KvError`."""
 
     _default_read: ClassVar[Consistency] = Consistency.STRONG
-    _rng: random.Random
 
-    def deadline_of(self, timeout: float | None) -> float:
-        """When an operation that begins now must have ended, in monotonic seconds: after `timeout`, or the client's.
+    def __init__(self, context: ClientContext) -> None:  # noqa: DOC101, DOC103
+        self._context = context
 
-        Raises `InvalidArgument` for a wrong time-out, and on another event loop than the client's.
-        """
-        raise NotImplementedError
+    def _execute(self, call: Call, timeout: Duration | None) -> Awaitable[Any]:
+        return self._context.execute(call, timeout)
 
-    async def _execute(self, call: Call, timeout: float | None) -> Any:
-        raise NotImplementedError
-
-    async def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
-        raise NotImplementedError
+    def _execute_many(self, calls: list[Call], timeout: Duration | None) -> Awaitable[list[Any | KvError]]:
+        return self._context.execute_many(calls, timeout)
 
     @overload
     async def get(
@@ -67,8 +56,8 @@ class AsyncOperations:
         key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> types.Value | None: ...
 
     @overload
@@ -78,8 +67,8 @@ class AsyncOperations:
         *,
         default: T,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> types.Value | T: ...
 
     async def get(
@@ -88,17 +77,34 @@ class AsyncOperations:
         *,
         default: Any = None,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> Any:
-        """What `key` holds; `default` if it does not exist.
+        """Read a key.
 
-        `max_staleness`, in seconds, asks for a bounded read. `get_result` also tells what was served where there is no value.
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            default: The result if the key does not exist.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            A `Value` with the key's value and revision, or `default`.
+
+        Raises:
+            Unavailable: No replica could serve the read in time.
+            DeadlineExceeded: The timeout expired.
+
+        Example:
+            if (greeting := await kv.get("greeting")) is not None:
+                print(greeting.text, greeting.revision)
         """
         call = requests.get_call(
             key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
         )
-        value = types.value_from(await self._execute(call, timeout), call.request.key)
+        value = decoding.value_from(await self._execute(call, timeout), call.request.key)
         return default if value is None else value
 
     async def get_result(
@@ -106,37 +112,61 @@ class AsyncOperations:
         key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> types.GetResult:
-        """As `get`, with what was served in any case: `result.value`, `result.served`."""
+        """Read a key, and report the serving replica even if the key does not exist.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            A `GetResult`, which is true if the key exists.
+        """
         call = requests.get_call(
             key, read_consistency(consistency, max_staleness, self._default_read), max_staleness
         )
-        return types.get_result_from(await self._execute(call, timeout), call.request.key)
+        return decoding.get_result_from(await self._execute(call, timeout), call.request.key)
 
     async def get_many(
         self,
         keys: Iterable[StrOrBytes],
         *,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> dict[StrOrBytes, types.Value | None]:
-        """What each of `keys` holds, by the key as it was given; None for those that do not exist.
+        """Read several keys concurrently. The reads are independent and do not form a snapshot.
 
-        Each is read as `get` does; together they are not one snapshot. Raises the first error.
+        Args:
+            keys: The keys to read.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all reads together. None applies the client's default to each chunk of keys.
+
+        Returns:
+            A dict from each key, as it was given, to its `Value`, or to None if the key does not exist.
+
+        Raises:
+            KvError: The error of the first read that failed.
         """
         if isinstance(keys, (str, bytes)):
-            raise invalid("keys", f"is one key, {quoted(keys)}; give several, or use get")
+            raise invalid(
+                "keys", f"expected several keys, got the single key {quoted(keys)}; use get for one key"
+            )
         level = read_consistency(consistency, max_staleness, self._default_read)
         calls = {key: requests.get_call(key, level, max_staleness) for key in keys}
         found: dict[StrOrBytes, types.Value | None] = {}
-        answers = await self._execute_many(list(calls.values()), timeout)
-        for (key, call), answer in zip(calls.items(), answers, strict=True):
-            if isinstance(answer, KvError):
-                raise answer
-            found[key] = types.value_from(answer, call.request.key)
+        outcomes = await self._execute_many(list(calls.values()), timeout)
+        for (key, call), outcome in zip(calls.items(), outcomes, strict=True):
+            if isinstance(outcome, KvError):
+                raise outcome
+            found[key] = decoding.value_from(outcome, call.request.key)
         return found
 
     async def exists(
@@ -144,10 +174,21 @@ class AsyncOperations:
         key: StrOrBytes,
         *,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> bool:
-        """Whether `key` exists; it costs as much as `get`."""
+        """Check whether a key exists. This costs as much as `get`.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            True if the key exists.
+        """
         return (
             await self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout)
             is not None
@@ -160,72 +201,96 @@ class AsyncOperations:
         *,
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
-        lease: AsyncLease | int | None = None,
+        lease: LeaseHandle | int | None = None,
         keep_ttl: bool | None = None,
         sequential: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> types.PutResult:
-        """Write a key: `value`, or what `json` is as JSON.
+        """Write a key.
 
-        Strong: on a majority's disks before it returns; with `if_revision`, only if the key's revision is that (0: only if it
-        does not exist), else `CompareFailed`. Eventual: on `acks` replicas' disks (default 1) before it returns.
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            value: Up to 1 MiB. Give either this or `json`.
+            json: A document to store as JSON instead of `value`.
+            ttl: Seconds after which the key is deleted. It is never deleted earlier.
+            lease: A lease or its id. The key is deleted when the lease ends. The first use of a lease object
+                in a shard makes an extra request, which has its own `timeout`.
+            keep_ttl: If True, the key keeps its TTL or lease, and `ttl` or `lease` applies only if it has
+                neither. If False, it loses them. The default is False, except with `if_revision` and neither
+                `ttl` nor `lease`.
+            sequential: If True, 16 unique digits are appended to the key, which must contain a `{tag}`. Newer
+                keys sort first. The result has the full `key`.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            if_revision: Write only if the key is at this revision, where 0 means that it must not exist. For
+                strong writes only.
+            acks: The number of replicas that must store an eventual write before it returns. The default is
+                1.
+            timeout: Seconds for all attempts together. None uses the client's default.
 
-        The key is deleted after `ttl` seconds, never earlier, or when `lease` ends. With `keep_ttl=True` a key that has a TTL
-        or a lease keeps it, and `ttl` or `lease` applies only to a key that has neither. With `keep_ttl=False` the key loses
-        what it had. The default is False, except with `if_revision` and neither `ttl` nor `lease`, as in `compare_and_set`.
+        Returns:
+            A `PutResult` with the key's new revision, or with the `operation_id` of an eventual write.
 
-        `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
+        Raises:
+            CompareFailed: The key is not at `if_revision`. Nothing was written.
+            LeaseExpired: The lease has expired or was revoked. Nothing was written.
+            OutcomeUnknown: The write was sent but got no response, so it may or may not have taken effect.
+
+        Example:
+            await kv.put("greeting", "hello")
+            await kv.put("user/7", json={"name": "Ada"}, ttl=3600)
         """
         call = requests.put_call(
             key, requests.content(value, json), consistency_of(consistency), if_revision, acks
         )
         if sequential:
             call.request.sequential = True
-        if isinstance(lease, AsyncLease):
+        if lease is not None and isinstance(lease, LeaseHandle):
             lease = await lease.id_for(key, timeout=timeout)
-        return types.put_result_from(await self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
+        return decoding.put_result_from(await self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
 
     async def put_many(
         self,
         items: _backend.Pairs,
         *,
-        json: bool = False,
+        as_json: bool = False,
         ttl: Duration | None = None,
         keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Write many keys, in batches of 1,000 that are read from `items` as needed.
 
-        The last value of a key that occurs several times wins; its earlier values may never be written. Different keys of a
-        batch are written in no order.
+        If a key occurs several times, its last value wins, and its earlier values may never be written.
+        Different keys of a batch are written in no particular order.
 
         Args:
-            items: A mapping, or an iterable of `(key, value)`. An item `(key, value, ttl)` has its own TTL in seconds, or None.
-            json: Whether to encode the values as JSON.
+            items: A mapping, or an iterable of `(key, value)`. An item `(key, value, ttl)` has its own TTL.
+            as_json: If True, the values are encoded as JSON.
             ttl: Seconds after which each key is deleted.
-            keep_ttl: Whether a key that has a TTL or a lease keeps it, as in `put`. The default is False.
-            consistency: Strong or eventual.
-            timeout: Seconds for each batch.
+            keep_ttl: If True, a key that has a TTL or a lease keeps it, as in `put`. The default is False.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            timeout: Seconds for each batch. None uses the client's default.
 
         Returns:
             The number of items.
 
         Raises:
-            KvError: An item could not be written. `error.position` is the index of the first such item, where a new call can
-                resume: all items before it are written, and some after it may be. An exception from `items` is raised
-                unchanged, after all earlier items are written.
+            KvError: An item could not be written. `error.position` is the index of the first such item, where
+                a new call can resume: all items before it are written, and some after it may be. An exception
+                from `items` is raised unchanged, after all earlier items are written.
         """
         level = consistency_of(consistency)
 
         def encode(key: StrOrBytes, value: Any, ttl: Duration | None = ttl) -> Call:
-            content = requests.content(requests.MISSING, value) if json else value
+            content = requests.content(requests.MISSING, value) if as_json else value
             return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
 
-        return await bulk.put_many(self, items, encode, timeout)
+        return await bulk.put_many(self._execute_many, items, encode, timeout)
 
     async def compare_and_set(
         self,
@@ -234,21 +299,39 @@ class AsyncOperations:
         revision: int,
         *,
         ttl: Duration | None = None,
-        lease: AsyncLease | int | None = None,
+        lease: LeaseHandle | int | None = None,
         keep_ttl: bool | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> types.PutResult:
-        """Write a key only if its revision is `revision` (0: only if it does not exist), else raise `CompareFailed`.
+        """Write a key only if it is still at `revision`.
 
-        The key keeps its TTL or lease, unless `ttl` (seconds) or `lease` replaces it or `keep_ttl=False` removes it. The
-        options and the result are those of `put`.
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            value: The new value, up to 1 MiB.
+            revision: The expected revision, from an earlier read or write. 0 means that the key must not
+                exist.
+            ttl: Seconds after which the key is deleted. This replaces the key's TTL or lease.
+            lease: A lease or its id. This replaces the key's TTL or lease.
+            keep_ttl: By default the key keeps its TTL or lease unless `ttl` or `lease` is given. False
+                removes them.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            A `PutResult` with the key's new revision.
+
+        Raises:
+            CompareFailed: The key has another revision, which is in `error.revision`. Nothing was written.
+            OutcomeUnknown: The write was sent but got no response, so it may or may not have taken effect.
+
+        Example:
+            current = await kv.get("config")
+            await kv.compare_and_set("config", "v2", current.revision)
         """
         expected = requests.revision_of("revision", revision)
         return await self.put(
             key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
         )
 
-    @overload
     async def delete(
         self,
         key: StrOrBytes,
@@ -256,57 +339,71 @@ class AsyncOperations:
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
-        timeout: float | None = None,
-    ) -> types.DeleteResult: ...
+        timeout: Duration | None = None,
+    ) -> types.DeleteResult:
+        """Delete a key. Deleting a key that does not exist is not an error.
 
-    @overload
-    async def delete(
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            consistency: "strong" or "eventual", as for `put`.
+            if_revision: Delete only if the key is at this revision. For strong deletes only.
+            acks: The number of replicas that must store an eventual delete. The default is 1.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            A `DeleteResult`, which is false if a strong delete found no key.
+
+        Raises:
+            CompareFailed: The key is not at `if_revision`. Nothing was deleted.
+            OutcomeUnknown: The key may or may not have been deleted.
+        """
+        call = requests.delete_call(key, consistency_of(consistency), if_revision, acks)
+        return decoding.delete_result_from(await self._execute(call, timeout))
+
+    async def delete_prefix(
         self,
-        *,
         prefix: StrOrBytes,
-        all_keys: bool = False,
-        consistency: WriteConsistency = Consistency.STRONG,
-        timeout: float | None = None,
-    ) -> int: ...
-
-    async def delete(
-        self,
-        key: StrOrBytes = requests.MISSING,
         *,
-        prefix: StrOrBytes = requests.MISSING,
         all_keys: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
-        if_revision: int | None = None,
-        acks: int | None = None,
-        timeout: float | None = None,
-    ) -> types.DeleteResult | int:
-        """Delete a key; options as for `put`. Deleting an absent key succeeds, and the result is false.
+        timeout: Duration | None = None,
+    ) -> int:
+        """Delete all keys that start with `prefix`, page by page.
 
-        With `prefix` instead of a key: delete all keys that begin with it; returns how many. That is not atomic: after an error
-        some are deleted, and what others write meanwhile may stay. All keys have the empty prefix; it needs `all_keys=True`.
+        This is not atomic. After an error some keys may be deleted, and keys that other clients write in the
+        meantime may remain.
+
+        Args:
+            prefix: The prefix of the keys to delete.
+            all_keys: Must be True if, and only if, `prefix` is empty. This guards against accidents.
+            consistency: "strong" or "eventual", as for `put`.
+            timeout: Seconds for reading one page, and again for deleting it. None uses the client's default.
+
+        Returns:
+            The number of deleted keys.
+
+        Raises:
+            KvError: The first error of a read or a delete.
         """
         level = consistency_of(consistency)
-        if prefix is requests.MISSING and not all_keys:
-            call = requests.delete_call(key, level, if_revision, acks)
-            return types.delete_result_from(await self._execute(call, timeout))
-        if (
-            key is not requests.MISSING
-            or prefix is requests.MISSING
-            or if_revision is not None
-            or acks is not None
-        ):
+        if not isinstance(prefix, (str, bytes, bytearray, memoryview)):
+            raise invalid("prefix", f"expected bytes or str, got {type(prefix).__name__}")
+        if prefix and all_keys:
+            raise invalid("prefix", "must be empty with all_keys=True")
+        if not prefix and not all_keys:
             raise invalid(
-                "prefix",
-                "goes with consistency, timeout and all_keys only; neither with a key nor its options",
+                "prefix", "is empty, which selects every key; add all_keys=True if that is intended"
             )
-        if bool(prefix) == all_keys:
-            hint = (
-                "is not empty, and all_keys is given"
-                if prefix
-                else "is empty: that is every key there is; if so, add all_keys=True"
-            )
-            raise invalid("prefix", hint)
-        return await bulk.delete_prefix(self, prefix, level, timeout)
+        is_session = self._default_read is Consistency.SESSION
+        read_page = partial(
+            self.range_page,
+            prefix=prefix,
+            limit=requests.RANGE_LIMIT_MAX,
+            keys_only=True,
+            consistency=Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level,
+            timeout=timeout,
+        )
+        return await bulk.delete_range(read_page, self._execute_many, level, timeout)
 
     async def increment(
         self,
@@ -319,19 +416,42 @@ class AsyncOperations:
         keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> types.IncrementResult:
-        """Add `by`, which may be negative, to the number that `key` holds; an absent key counts as 0. Any number of callers
-        may do so at once: none of them waits for another, and each addition counts once.
+        """Add to the integer that a key holds. A missing key counts as 0.
 
-        Strong: `result.value` is the sum. With `min` or `max` nothing is added if the sum would be out of bounds; the result is
-        false then: `if await kv.increment("stock/1", -1, min=0): ...`. Eventual: also while the node is cut off; it is never
-        superseded. Raises `NotANumber` for a key that holds something else.
+        Concurrent increments do not conflict, and each counts exactly once. An eventual increment also works
+        on a node that is cut off from the others, and later increments do not supersede it.
 
-        A key keeps its TTL or lease, and `ttl` applies to a key that has neither. With `keep_ttl=False`, `ttl` replaces it.
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            by: The amount to add, which may be negative.
+            min: Add nothing if the sum would be less than this. For strong increments only.
+            max: Add nothing if the sum would be greater than this. For strong increments only.
+            ttl: Seconds after which the key is deleted. It applies only if the key has no TTL or lease yet.
+            keep_ttl: If False, `ttl` replaces the key's TTL or lease. The default is True.
+            consistency: "strong" returns when a majority has stored the write, and "eventual" as soon as one
+                replica has.
+            acks: The number of replicas that must store an eventual write before it returns. The default is
+                1.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            An `IncrementResult`, whose `value` is the sum for a strong increment. It is false if the sum
+            would have been out of bounds.
+
+        Raises:
+            NotANumber: The key's value is not a decimal integer.
+            OutcomeUnknown: The write was sent but got no response, so it may or may not have taken effect.
+
+        Example:
+            if not await kv.increment("stock/1", -1, min=0):
+                print("sold out")
         """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return types.increment_result_from(await self._execute(expiring(call, ttl, None, keep_ttl), timeout))
+        return decoding.increment_result_from(
+            await self._execute(expiring(call, ttl, None, keep_ttl), timeout)
+        )
 
     def range(
         self,
@@ -343,23 +463,43 @@ class AsyncOperations:
         reverse: bool = False,
         keys_only: bool = False,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over keys in byte order: those with `prefix`, those in [start, end), or both bounds at once; at most `limit`.
-        With `reverse` from the last key to the first.
+        """Iterate over a range of keys in byte order.
 
-        Pages are fetched as the iteration needs them, each within `timeout` and each as consistent as asked; the pages
-        together are not one snapshot.
+        Pages are fetched as the iteration needs them. Each page has the requested consistency, but the pages
+        together are not a snapshot.
+
+        Args:
+            prefix: Select only the keys with this prefix.
+            start: The first key of the range.
+            end: The key after the range, which is not included.
+            limit: The maximum number of keys. None returns all.
+            reverse: If True, iterate from the last key to the first.
+            keys_only: If True, values are left out.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for each page. None uses the client's default.
+
+        Returns:
+            An iterator of `KeyValue`.
+
+        Raises:
+            InvalidArgument: An argument is invalid. This is raised at once, and not by the iteration.
+
+        Example:
+            async for item in kv.range(prefix="user/"):
+                print(item.key, item.text)
         """
         if limit is not None and (not isinstance(limit, int) or isinstance(limit, bool) or limit < 0):
             raise invalid("limit", f"{quoted(limit)} is not a whole number, 0 or more")
         if timeout is not None:
             requests.timeout_seconds(timeout)
         level = read_consistency(consistency, max_staleness, self._default_read)
-        requests.range_call(
-            prefix, start, end, level, max_staleness, keys_only=keys_only, reverse=reverse
-        )  # A wrong argument shows here.
+        # Build a request now, so that an invalid argument is reported here and not by the iteration.
+        requests.range_call(prefix, start, end, level, max_staleness, keys_only=keys_only, reverse=reverse)
         read_page = partial(
             self.range_page,
             prefix=prefix,
@@ -384,11 +524,27 @@ class AsyncOperations:
         reverse: bool = False,
         keys_only: bool = False,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> RangePage:
-        """One page of `range`: at most `limit` (1 to 1,000) items, fewer where they are large. For the next one give its
-        `next_page_token` as `page_token` with the other arguments unchanged."""
+        """Read one page of a range of keys.
+
+        Args:
+            prefix: Select only the keys with this prefix.
+            start: The first key of the range.
+            end: The key after the range, which is not included.
+            limit: The maximum number of keys, from 1 to 1,000. A page of large values has fewer.
+            page_token: The `next_page_token` of the previous page. The other arguments must be the same.
+            reverse: If True, read from the last key to the first.
+            keys_only: If True, values are left out.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The page. Its `next_page_token` is empty if it is the last one.
+        """
         level = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(
             prefix,
@@ -401,10 +557,7 @@ class AsyncOperations:
             keys_only=keys_only,
             reverse=reverse,
         )
-        response = await self._execute(call, timeout)
-        if response.reverse != reverse:
-            raise Unsupported("the node has an older version, which cannot read a range backwards")
-        return types.range_page_from(response)
+        return decoding.range_page_from(await self._execute(call, timeout))
 
     async def count(
         self,
@@ -413,67 +566,118 @@ class AsyncOperations:
         start: StrOrBytes | None = None,
         end: StrOrBytes | None = None,
         consistency: ConsistencyLike | None = None,
-        max_staleness: float | None = None,
-        timeout: float | None = None,
+        max_staleness: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> int:
-        """How many keys `range` would iterate over, without fetching them."""
+        """Count the keys in a range without fetching them.
+
+        Args:
+            prefix: Select only the keys with this prefix.
+            start: The first key of the range.
+            end: The key after the range, which is not included.
+            consistency: "strong", "eventual", "bounded" or, in a session, "session". Defaults to "strong", or
+                to "session" in a session.
+            max_staleness: Seconds by which the serving replica may lag. It implies "bounded" consistency.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The number of keys.
+        """
         level = read_consistency(consistency, max_staleness, self._default_read)
         call = requests.range_call(prefix, start, end, level, max_staleness, count_only=True)
         response = await self._execute(call, timeout)
         return int(response.count)
 
     def batch(self) -> AsyncBatch:
-        """An empty batch of independent operations: add to it, then `run` it."""
+        """Start a batch of independent operations.
+
+        Returns:
+            An empty batch. Add operations to it, then call `run`.
+        """
         return AsyncBatch(self._execute_many, self._default_read)
 
     def txn(self) -> AsyncTxn:
-        """An empty transaction of comparisons and operations: add to it, then `run` it."""
+        """Start an atomic if-then-else transaction on keys that are known in advance.
+
+        Returns:
+            An empty transaction. Add comparisons and operations to it, then call `commit`.
+        """
         return AsyncTxn(self._execute)
 
     def transaction(self) -> AsyncOptimisticTransaction:
-        """An optimistic transaction: `async with kv.transaction() as t`, with `await t.get(key)`, `t.put(key, value)`, and
-        `t.delete(key)`.
+        """Start an optimistic transaction, which reads first and commits its writes when its block ends.
 
-        Writes are kept until the body ends, then committed together if nothing that was read has changed; else `Conflict` is
-        raised and nothing is written, as when the body raises. Each read, and the commit, may take the client's time.
-        `run_in_transaction` tries again by itself.
+        Leaving the block raises `Conflict` if a key that was read has changed. `run_in_transaction` retries
+        in that case. Each read and the commit have the client's default timeout.
+
+        Returns:
+            The transaction, for use in `async with`.
+
+        Example:
+            async with kv.transaction() as t:
+                if await t.get("owner") is None:
+                    t.put("owner", "ada")
         """
         return AsyncOptimisticTransaction(self._execute)
 
     async def run_in_transaction(
-        self, body: Callable[[AsyncOptimisticTransaction], Awaitable[T]], *, timeout: float | None = None
+        self, body: Callable[[AsyncOptimisticTransaction], Awaitable[T]], *, timeout: Duration | None = None
     ) -> T:
-        """What `await body(t)` returns, run in a transaction that committed.
+        """Run a function in an optimistic transaction, and run it again after each conflict.
 
-        After a `Conflict` it is run again, with a new `t`, so it should have no effects but those on `t`; with growing pauses
-        until `timeout` is over, which is for all of it together, then the last `Conflict` is raised. All other errors pass.
+        Args:
+            body: The function, which receives the transaction. It may run several times, so it should have no
+                other side effects. Its exceptions abort the transaction and propagate.
+            timeout: Seconds for all runs together. None uses the client's default.
+
+        Returns:
+            The return value of the run that committed.
+
+        Raises:
+            Conflict: The transaction still had conflicts when the timeout expired. Nothing was written.
+            OutcomeUnknown: The transaction may or may not have committed.
+
+        Example:
+            async def double(t):
+                current = await t.get("n")
+                t.put("n", json=2 * current.json())
+
+            await kv.run_in_transaction(double)
         """
-        deadline = self.deadline_of(timeout)
-        lost: Conflict | None = None
-        line = Reservation(self._rng.randbytes(16))
+        deadline = self._context.deadline(timeout)
+        last_conflict: Conflict | None = None
+        reservation = Reservation(self._context.rng.randbytes(16))
         attempt = 1
         while True:
             try:
-                async with AsyncOptimisticTransaction(self._execute, deadline, line) as transaction:
+                async with AsyncOptimisticTransaction(self._execute, deadline, reservation) as transaction:
                     returned: T = await _backend.run_body(body, transaction)
                 return returned
             except Conflict as conflict:
-                lost = conflict
+                last_conflict = conflict
             except DeadlineExceeded:
-                if lost is None or time.monotonic() < deadline:
+                if last_conflict is None or time.monotonic() < deadline:
                     raise
-                raise lost from None
-            # (The next attempt stands in line, which is pause enough, unless it loses again.)
-            stands_in_line = attempt == 1 and line.keys and lost.retry_after is None
-            pause = 0.0 if stands_in_line else _retry.backoff_after(lost, attempt, self._rng)
-            if time.monotonic() + pause >= deadline:
-                raise lost
-            if pause:
-                await _backend.sleep(pause)
+                raise last_conflict from None
+            # The second attempt waits in the queues of its keys, so it needs no backoff.
+            is_queued = attempt == 1 and reservation.keys and last_conflict.retry_after is None
+            backoff = 0.0 if is_queued else _retry.backoff_after(last_conflict, attempt, self._context.rng)
+            if time.monotonic() + backoff >= deadline:
+                raise last_conflict
+            if backoff:
+                await _backend.sleep(backoff)
             attempt += 1
 
-    async def write_status(self, operation_id: str, *, timeout: float | None = None) -> types.WriteStatus:
-        """What became of the eventual write whose result had this `operation_id`."""
-        return types.write_status_from(
+    async def write_status(self, operation_id: str, *, timeout: Duration | None = None) -> types.WriteStatus:
+        """Look up whether an eventual write was applied or superseded.
+
+        Args:
+            operation_id: The `operation_id` from the write's result.
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            A `WriteStatus`, which is false if the write was superseded or is unknown.
+        """
+        return decoding.write_status_from(
             await self._execute(requests.write_status_call(operation_id), timeout)
         )

@@ -1,4 +1,4 @@
-"""A set of connections, at most one to each node."""
+"""A pool of connections, with at most one connection to each node."""
 
 from __future__ import annotations
 

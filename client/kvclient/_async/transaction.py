@@ -1,190 +1,198 @@
-"""Optimistic transactions: read, decide, buffer writes, and commit if nothing that was read has changed.
-
-Owns what one transaction has read and wants to write, and its place in the lines of hot keys. Never retries:
-`run_in_transaction` does.
+"""Optimistic transactions: read, buffer the writes, and commit if nothing that was read has changed.
 
 Invariants:
-- Nothing is written before the body has ended well, and then all of it or nothing.
-- Everything that was read is compared at commit, with the revision that was read.
+- Nothing is written unless the body completes without an exception, and then all of it or nothing.
+- Every key that was read is compared at commit with the revision that was read.
 """
 
 from __future__ import annotations
 
+import copy
 import enum
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar, overload
 
-from kvapi.v1 import kv_pb2
 from kvclient import _requests as requests
-from kvclient import types
 from kvclient._async.txn import AsyncTxn
-from kvclient._lease_requests import Duration, keep_ttl_of
+from kvclient._decoding import value_from
+from kvclient._lease_requests import LeaseHandle, keep_ttl_of
 from kvclient._requests import Call
-from kvclient.errors import Conflict, DeadlineExceeded, KvError, QueueTimeout, Overloaded, Unavailable
-from kvclient.expressions import Delete, Increment, Key, Put, replacing
-from kvclient.types import StrOrBytes, Consistency
+from kvclient._reservation import Reservation
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, Overloaded, QueueTimeout, Unavailable
+from kvclient.expressions import Delete, Increment, Key, Put
+from kvclient.types import Consistency, Duration, ReplicaRole, Served, StrOrBytes, TxnResult, Value
+
+T = TypeVar("T")
 
 RESERVE_TIMEOUT_S = 4.5
-"""For one call of a read that stands in line: what its first attempt gets of that is more than a node keeps it waiting."""
+"""The timeout of a read that waits for a reservation. Its first attempt outlasts a node's longest wait."""
 RELEASE_TIMEOUT_S = 0.5
-"""For telling others that it is their turn: afterwards a node knows by itself."""
+"""The timeout for releasing a reservation. If that fails, the node expires the reservation by itself."""
+
+_NOT_SERVED = Served(
+    node="", role=ReplicaRole.UNSPECIFIED, consistency=None, shard=0, revision=0, hlc=0, staleness=None
+)
 
 
 class _State(enum.Enum):
-    NEW = "is used only inside `async with`"
+    NEW = "can be used only inside `async with`"
     OPEN = ""
-    CLOSED = "has ended: make a new one"
-
-
-class Reservation:
-    """The place of one transaction, over all its attempts, among those that want the same keys: see `Turn` in kv.proto.
-
-    The first attempt waits only where others stand in line, and for one key. Each further one first reads what the one before
-    had read, and in the order of the keys: so no two wait for each other.
-    """
-
-    def __init__(self, transaction: bytes) -> None:
-        """`transaction`: 16 random bytes."""
-        self.transaction = transaction
-        self.began = time.monotonic()
-        self.keys: list[bytes] = []
-        """What the latest attempt has read."""
-
-    def turn(self, left: float | None, **how: bool) -> kv_pb2.Turn:
-        """For the next read; `left`: seconds that the transaction still has."""
-        waited_ms = int(1000 * (time.monotonic() - self.began))
-        within_ms = 0 if left is None else int(1000 * left) + 1
-        return kv_pb2.Turn(transaction=self.transaction, waited_ms=waited_ms, within_ms=within_ms, **how)
+    CLOSED = "has ended; create a new one"
 
 
 class AsyncOptimisticTransaction:
-    """Made by `kv.transaction()`, for `async with`; see there."""
+    """A transaction that reads keys, buffers its writes, and commits them when its block ends.
 
-    def __init__(
+    Create it with `kv.transaction()` or `kv.run_in_transaction`. The commit raises `Conflict` if a key that
+    was read has changed. Nothing is written in that case, or if the block raises.
+    """
+
+    def __init__(  # noqa: DOC101, DOC103
         self,
-        execute: Callable[[Call, float | None], Awaitable[Any]],
+        execute: Callable[[Call, Duration | None], Awaitable[Any]],
         deadline: float | None = None,
-        line: Reservation | None = None,
+        reservation: Reservation | None = None,
     ) -> None:
         self._execute = execute
         self._deadline = deadline
-        self._line = line
-        self._foreseen: dict[bytes, tuple[bytes | None, int]] = {}
-        """What was read because the attempt before had read it."""
-        self._turns: dict[bytes, None] = {}
-        """Keys that others wait for until this transaction has ended."""
+        self._reservation = reservation
+        self._prefetched: dict[bytes, Value | None] = {}
+        """The keys that were read in advance, because the previous attempt had read them."""
+        self._reserved: dict[bytes, None] = {}
+        """The keys for which other transactions wait until this one has ended."""
         self._state = _State.NEW
-        self._read: dict[bytes, tuple[bytes | None, int]] = {}
-        """Key -> value and revision."""
-        self._asked: set[bytes] = set()
-        """Keys that the body has passed to `get`, including those that it had written before."""
+        self._read: dict[bytes, Value | None] = {}
+        self._requested: set[bytes] = set()
+        """The keys that the body has passed to `get`, including those that it had written before."""
         self._writes: dict[bytes, Put | Delete | Increment] = {}
-        self.result: types.TxnResult | None = None
-        """Of the commit; None before it, and where there was nothing to commit."""
+        self.result: TxnResult | None = None
+        """The result of the commit. It is None before the commit, and if there was nothing to commit."""
 
     async def __aenter__(self) -> AsyncOptimisticTransaction:
         if self._state is not _State.NEW:
-            raise requests.invalid("transaction", "was begun already: make a new one")
+            raise requests.invalid("transaction", "was already entered; create a new one")
         self._state = _State.OPEN
-        if self._line is not None:
-            for key in sorted(self._line.keys):
-                self._foreseen[key] = await self._fetch_in_turn(self._line, key)
+        if self._reservation is not None:
+            for key in sorted(self._reservation.keys):
+                self._prefetched[key] = await self._fetch_reserved(self._reservation, key)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._state = _State.CLOSED
-        if self._line is not None:
-            self._line.keys = list(self._read)
+        if self._reservation is not None:
+            self._reservation.keys = list(self._read)
         if error is None:
             await self._commit()
-        # (After a conflict the next attempt goes on with the same turns.)
+        # After a conflict, the next attempt keeps the reservations.
         if (
-            self._line is not None
-            and self._turns
+            self._reservation is not None
+            and self._reserved
             and isinstance(error, Exception | None)
             and not isinstance(error, Conflict)
         ):
-            await self._leave(self._line)
+            await self._release_reservations(self._reservation)
 
-    async def get(self, key: StrOrBytes) -> bytes | None:
-        """What `key` holds; None if it does not exist.
+    @overload
+    async def get(self, key: StrOrBytes) -> Value | None: ...
 
-        What this transaction has written itself comes first; else it is a strong read, made once a key. The value alone: of a
-        write that is not committed there is nothing else to tell.
+    @overload
+    async def get(self, key: StrOrBytes, *, default: T) -> Value | T: ...
+
+    async def get(self, key: StrOrBytes, *, default: Any = None) -> Any:
+        """Read a key with a strong read. Reading it again returns the same value without a request.
+
+        The transaction sees its own puts and deletes. The `Value` of an uncommitted put has only `key` and
+        `value`: its `revision` is 0, and its other fields are blank.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            default: The result if the key does not exist.
+
+        Returns:
+            A `Value`, as from the client's `get`, or `default`.
+
+        Raises:
+            InvalidArgument: The transaction is not open, or has already incremented the key.
         """
         self._check_open()
         raw = requests.key_bytes(key)
-        self._asked.add(raw)
+        self._requested.add(raw)
         written = self._writes.get(raw)
         if isinstance(written, Increment):
-            raise requests.invalid(
-                "key", f"{requests.quoted(raw)} is added to at commit; read it before that"
-            )
+            message = f"{requests.quoted(raw)} is incremented at commit; read it before incrementing it"
+            raise requests.invalid("key", message)
         if written is not None:
-            return written.value if isinstance(written, Put) else None
+            return _uncommitted(written) if isinstance(written, Put) else default
         if raw not in self._read:
-            seen = self._foreseen.get(raw) or await self._fetch(raw)
+            fetched = self._prefetched[raw] if raw in self._prefetched else await self._fetch(raw)
             self._check_open()
-            self._read.setdefault(raw, seen)  # Of reads that overlap the first to end is everybody's.
-        return self._read[raw][0]
+            self._read.setdefault(raw, fetched)  # Concurrent reads of a key all return the first response.
+        value = self._read[raw]
+        return default if value is None else value
 
-    async def _fetch(self, key: bytes) -> tuple[bytes | None, int]:
+    async def _fetch(self, key: bytes) -> Value | None:
         left = self._time_left()
-        if self._line is None:
-            return _seen(await self._execute(requests.get_call(key, Consistency.STRONG, None), left))
+        if self._reservation is None:
+            return value_from(
+                await self._execute(requests.get_call(key, Consistency.STRONG, None), left), key
+            )
         try:
-            return _seen(await self._execute(requests.reserved_get_call(key, self._line.turn(left)), left))
-        except Conflict:  # Others stand in line.
-            if not self._turns:
-                return await self._fetch_in_turn(self._line, key)
-            # Whoever waits for one key while others wait for it at another may wait for them: again, in the order of the keys.
-            self._read.setdefault(key, (None, 0))
+            call = requests.reserved_get_call(key, self._reservation.encode(left))
+            return value_from(await self._execute(call, left), key)
+        except Conflict:  # Other transactions are queued for the key.
+            if not self._reserved:
+                return await self._fetch_reserved(self._reservation, key)
+            # Waiting while holding a reservation could deadlock. The next attempt reserves in key order.
+            self._read.setdefault(key, None)
             raise
 
-    async def _fetch_in_turn(self, line: Reservation, key: bytes) -> tuple[bytes | None, int]:
+    async def _fetch_reserved(self, reservation: Reservation, key: bytes) -> Value | None:
         while True:
             left = self._time_left()
-            self._turns[key] = None
+            self._reserved[key] = None
             try:
-                call = requests.reserved_get_call(key, line.turn(left, wait=True))
-                return _seen(await self._execute(call, RESERVE_TIMEOUT_S if left is None else min(left, RESERVE_TIMEOUT_S)))
-            except Conflict:  # After a second; the place is kept.
+                call = requests.reserved_get_call(key, reservation.encode(left, wait=True))
+                timeout = RESERVE_TIMEOUT_S if left is None else min(left, RESERVE_TIMEOUT_S)
+                return value_from(await self._execute(call, timeout), key)
+            except Conflict:  # The node ends the wait after a second, but keeps the position in the queue.
                 pass
             except (Unavailable, Overloaded, DeadlineExceeded):
-                # The call's own timeout is over. The transaction's may be longer, for example to outlast an election.
+                # The request has timed out. The transaction's timeout may be longer, to outlast an election.
                 if left is None or left <= RESERVE_TIMEOUT_S:
                     raise
 
-    async def _leave(self, line: Reservation) -> None:
-        """Nothing was committed that would have told the others that it is their turn."""
+    async def _release_reservations(self, reservation: Reservation) -> None:
+        """Release the reservations that no commit has released."""
         with suppress(KvError):
-            for key in self._turns:
+            for key in self._reserved:
                 left = self._time_left()
-                call = requests.reserved_get_call(key, line.turn(None, over=True))
+                call = requests.reserved_get_call(key, reservation.encode(None, over=True))
                 await self._execute(call, RELEASE_TIMEOUT_S if left is None else min(left, RELEASE_TIMEOUT_S))
 
     def put(
         self,
         key: StrOrBytes,
-        value: StrOrBytes,
+        value: StrOrBytes = requests.MISSING,
         *,
+        json: Any = requests.MISSING,
         ttl: Duration | None = None,
-        lease: int | None = None,
+        lease: LeaseHandle | int | None = None,
         keep_ttl: bool | None = None,
     ) -> None:
-        """Write `key` at commit. The last write of a key wins.
+        """Write a key at commit. The last write of a key wins.
 
         Args:
-            key: The key to write.
-            value: Its new value.
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            value: Up to 1 MiB. Give either this or `json`.
+            json: A document to store as JSON instead of `value`.
             ttl: Seconds after which the key is deleted.
-            lease: The id of a lease with which the key is deleted.
-            keep_ttl: Whether a key that has a TTL or a lease keeps it, as in the client's `put`. The default is True if this
+            lease: A lease or its id. The key is deleted when the lease ends.
+            keep_ttl: If True, a key that has a TTL or a lease keeps it. The default is True if this
                 transaction has read the key and neither `ttl` nor `lease` is given, and False otherwise.
 
         Raises:
@@ -192,13 +200,20 @@ class AsyncOptimisticTransaction:
         """
         self._check_open()
         raw = requests.key_bytes(key)
-        keep_ttl = keep_ttl_of(keep_ttl, raw in self._asked and ttl is None and lease is None)
-        self._writes[raw] = replacing(
-            self._writes.get(raw), Put(raw, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        keep_ttl = keep_ttl_of(keep_ttl, raw in self._requested and ttl is None and lease is None)
+        self._writes[raw] = _replacing(
+            self._writes.get(raw), Put(raw, value, json=json, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
         )
 
     def delete(self, key: StrOrBytes) -> None:
-        """Delete `key` at commit."""
+        """Delete a key at commit.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+
+        Raises:
+            InvalidArgument: The key is invalid, or the transaction is not open.
+        """
         self._check_open()
         delete = Delete(key)
         self._writes[delete.key] = delete
@@ -206,42 +221,56 @@ class AsyncOptimisticTransaction:
     def increment(
         self, key: StrOrBytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None
     ) -> None:
-        """Add `by` to the number that `key` holds, at commit. The key need not be read, so others may add to it meanwhile.
+        """Add to the integer that a key holds, at commit.
 
-        `ttl` (seconds) and `keep_ttl` are those of the client's `increment`.
+        The key need not be read, so concurrent increments do not conflict.
+
+        Args:
+            key: 1 to 400 bytes. A str is encoded as UTF-8.
+            by: The amount to add, which may be negative.
+            ttl: Seconds after which the key is deleted. It applies only if the key has no TTL or lease yet.
+            keep_ttl: If False, `ttl` replaces the key's TTL or lease.
+
+        Raises:
+            InvalidArgument: The transaction is not open, or has already put or deleted the key.
         """
         self._check_open()
         increment = Increment(key, by)
         before = self._writes.get(increment.key)
         if before is not None and not isinstance(before, Increment):
             raise requests.invalid(
-                "key", f"{requests.quoted(increment.key)} is written in this transaction: write the sum"
+                "key",
+                f"{requests.quoted(increment.key)} is already written in this transaction; put the sum instead",
             )
         total = by + (before.by if before is not None else 0)
-        self._writes[increment.key] = replacing(before, Increment(key, total, ttl=ttl, keep_ttl=keep_ttl))
+        self._writes[increment.key] = _replacing(before, Increment(key, total, ttl=ttl, keep_ttl=keep_ttl))
 
     async def _commit(self) -> None:
         if not self._read and not self._writes:
             return
-        # (What others may want, too, decides where the commit begins: there they go one after the other.)
+        # The first write chooses the coordinating shard. Keys that were read may be contended, so they go
+        # first.
         writes = sorted(self._writes.values(), key=lambda write: write.key not in self._read)
-        txn = AsyncTxn(self._execute, self._line.transaction if self._line is not None else b"").then(*writes)
-        txn.if_(*(Key(key).revision == revision for key, (_, revision) in self._read.items()))
+        txn = AsyncTxn(
+            self._execute, self._reservation.transaction if self._reservation is not None else b""
+        ).then(*writes)
+        for key, value in self._read.items():
+            txn.if_(Key(key).revision == (0 if value is None else value.revision))
         self.result = await txn.commit(timeout=self._time_left())
         if self._writes:
-            self._turns = {key: None for key in self._turns if key not in self._read}
+            self._reserved = {key: None for key in self._reserved if key not in self._read}
         if not self.result.succeeded:
             raise Conflict(
                 "another client has changed a key that the transaction had read; nothing was written"
             )
 
     def _time_left(self) -> float | None:
-        """For the next operation; None: as long as the client allows. Raises `QueueTimeout`."""
+        """Return the timeout for the next request, or None for the client's default."""
         if self._deadline is None:
             return None
         left = self._deadline - time.monotonic()
         if left <= 0:
-            raise QueueTimeout("time ran out before the transaction was committed")
+            raise QueueTimeout("the timeout expired before the transaction was committed")
         return left
 
     def _check_open(self) -> None:
@@ -249,5 +278,31 @@ class AsyncOptimisticTransaction:
             raise requests.invalid("transaction", self._state.value)
 
 
-def _seen(response: kv_pb2.GetResponse) -> tuple[bytes | None, int]:
-    return (response.value, response.revision) if response.found else (None, 0)
+def _uncommitted(put: Put) -> Value:
+    return Value(
+        key=put.key,
+        value=put.value,
+        revision=0,
+        create_revision=0,
+        version=0,
+        hlc=0,
+        tentative=False,
+        served=_NOT_SERVED,
+    )
+
+
+def _replacing(earlier: Put | Delete | Increment | None, later: Put | Increment) -> Put | Increment:
+    """Return `later` with the expiry that the key would have if `earlier` were applied first.
+
+    A transaction sends only its last write of a key, so `keep_ttl` is resolved against the dropped write.
+    """
+    if earlier is None or not later.keep_ttl:
+        return later
+    merged = copy.copy(later)
+    object.__setattr__(merged, "keep_ttl", not isinstance(earlier, Delete) and earlier.keep_ttl)
+    lease = earlier.lease if isinstance(earlier, Put) else 0
+    if not isinstance(earlier, Delete) and (earlier.ttl_ms or lease):
+        object.__setattr__(merged, "ttl_ms", earlier.ttl_ms)
+        if isinstance(merged, Put):
+            object.__setattr__(merged, "lease", lease)
+    return merged

@@ -1,63 +1,112 @@
-"""Transactions whose keys are known beforehand: `if_`, `then`, `else_`, one request.
-
-Owns the builder. What it is made of is in `expressions`; sending and retrying are the client's.
-"""
+"""Transactions whose keys are known in advance: comparisons and two branches, sent as one request."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvclient import _requests as requests
-from kvclient import types
-from kvclient._requests import Call
-from kvclient.expressions import Compare, Operation, checked_compares, checked_operations
+from kvclient._decoding import txn_result_from
+from kvclient._lease_requests import LeaseHandle
+from kvclient._requests import Call, invalid, txn_call
+from kvclient._txn_encoding import checked_compares, checked_operations, encode_compare, encode_operation
+from kvclient.expressions import Compare, Operation, Put
+from kvclient.types import Duration, TxnResult
 
 
 class AsyncTxn:
-    """A transaction: `await kv.txn().if_(Key("a").value == "1").then(Put("a", "2")).else_(Get("a")).run()`.
+    """A builder for an atomic if-then-else transaction. Create it with `kv.txn()`.
 
-    All its reads, in comparisons and operations, see one state: the one just before its writes. A branch writes each key at
-    most once; comparisons and operations together are at most 128.
+    All comparisons and reads see the state just before the transaction's writes. A branch may write each key
+    only once. A transaction has at most 128 comparisons and operations in total.
+
+    Example:
+        txn = kv.txn().if_(Key("a").value == "1").then(Put("a", "2")).else_(Get("a"))
+        result = await txn.commit()
     """
 
-    def __init__(self, execute: Callable[[Call, float | None], Awaitable[Any]], turn: bytes = b"") -> None:
+    def __init__(  # noqa: DOC101, DOC103
+        self, execute: Callable[[Call, Duration | None], Awaitable[Any]], reservation_id: bytes = b""
+    ) -> None:
         self._execute = execute
-        self._turn = turn
+        self._reservation_id = reservation_id
         self._compares: list[Compare] = []
         self._then: list[Operation] = []
         self._otherwise: list[Operation] = []
-        self._ran = False
+        self._is_used = False
 
     def if_(self, *compares: Compare) -> AsyncTxn:
-        """Add comparisons: all must hold for `then`. Without any, `then` is taken."""
+        """Add comparisons. The `then` branch runs if all of them hold, or if there are none.
+
+        Args:
+            *compares: Comparisons built with `Key`, such as `Key("a").revision == 7`.
+
+        Returns:
+            This transaction, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is not a comparison.
+        """
         self._compares += checked_compares(compares)
         return self
 
     def then(self, *operations: Operation) -> AsyncTxn:
-        """Add operations to do if all comparisons hold."""
+        """Add operations that run if all comparisons hold.
+
+        Args:
+            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+
+        Returns:
+            This transaction, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is not an operation.
+        """
         self._then += checked_operations("then", operations)
         return self
 
     def else_(self, *operations: Operation) -> AsyncTxn:
-        """Add operations to do if a comparison does not hold."""
+        """Add operations that run if a comparison does not hold.
+
+        Args:
+            *operations: Instances of `Put`, `Get`, `Delete`, `Increment` or `Range`.
+
+        Returns:
+            This transaction, for chaining.
+
+        Raises:
+            InvalidArgument: An argument is not an operation.
+        """
         self._otherwise += checked_operations("else", operations)
         return self
 
-    async def commit(self, *, timeout: float | None = None) -> types.TxnResult:
-        """Run it, once; a second time raises `InvalidArgument`.
+    async def commit(self, *, timeout: Duration | None = None) -> TxnResult:
+        """Send the transaction. It can be committed only once.
 
-        Raises `Conflict` if it lost against another transaction: nothing was changed, and a new one may be tried.
+        Args:
+            timeout: Seconds for all attempts together. None uses the client's default.
+
+        Returns:
+            The results of the branch that ran. The object is true if all comparisons held.
+
+        Raises:
+            Conflict: The transaction lost against another one and changed nothing. Build a new one to retry.
+            OutcomeUnknown: The transaction may or may not have committed.
+            LeaseExpired: The lease of a `Put` has expired or was revoked.
+            InvalidArgument: The transaction is too large, writes a key twice, or was already committed.
         """
-        if self._ran:
-            raise requests.invalid("txn", "was run already: build a new one")
-        call = requests.txn_call(
-            [compare.encoded() for compare in self._compares],
-            [operation.encoded() for operation in self._then],
-            [operation.encoded() for operation in self._otherwise],
-            self._turn,
+        if self._is_used:
+            raise invalid("txn", "commit() was already called; build a new transaction")
+        call = txn_call(
+            [encode_compare(compare) for compare in self._compares],
+            [encode_operation(operation) for operation in self._then],
+            [encode_operation(operation) for operation in self._otherwise],
+            self._reservation_id,
         )
-        self._ran = True
+        self._is_used = True
+        encoded = (*call.request.then, *call.request.otherwise)
+        for operation, message in zip((*self._then, *self._otherwise), encoded, strict=True):
+            if isinstance(operation, Put) and isinstance(operation.lease, LeaseHandle):
+                message.put.lease = await operation.lease.id_for(operation.key, timeout=timeout)
         response = await self._execute(call, timeout)
         taken = self._then if response.succeeded else self._otherwise
-        return types.txn_result_from(response, [getattr(operation, "key", b"") for operation in taken])
+        return txn_result_from(response, [getattr(operation, "key", b"") for operation in taken])

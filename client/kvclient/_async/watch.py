@@ -1,53 +1,63 @@
-"""A watch: the changes of some keys, one after the other, as its consumer takes them.
+"""Watches: iterators over the changes of a set of keys.
 
-Invariant: `token` is behind exactly what the consumer has taken, whatever has arrived since.
+Invariant: `resume_token` covers exactly the changes that the application has consumed, and none that have
+only arrived.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
+from kvclient._async.context import ClientContext
 from kvclient._async.subscription import Subscription
-from kvclient.changes import Change, Resync, change_from
+from kvclient._decoding import change_from
+from kvclient._requests import wait_seconds
+from kvclient.changes import Change, Resync
 from kvclient.errors import ClientClosed
+from kvclient.types import Duration
 
-if TYPE_CHECKING:
-    from kvclient._async.client import AsyncClient
-
-MARK = kv_pb2.WATCH_STATE_MARK
+PROGRESS = kv_pb2.WATCH_STATE_MARK
 RESET = kv_pb2.WATCH_STATE_RESET
 SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
 class AsyncWatch(Subscription):
-    """Made by `kv.watch`. Enter it, then iterate: no change behind the entering is missed. It goes on by itself over failures
-    of nodes. A loop over one that was not entered opens it, and closes it when it is left."""
+    """An iterator over the changes of some keys. Create it with `kv.watch`.
 
-    def __init__(self, client: AsyncClient, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
-        super().__init__(client, request, timeout)
+    No change that happens after the watch was entered is missed, and the watch fails over to other nodes by
+    itself. Iterating over a watch that was not entered opens it, and closes it when the loop ends.
+    """
+
+    def __init__(  # noqa: DOC101, DOC103
+        self, context: ClientContext, request: kv_pb2.WatchRequest, timeout: Duration | None
+    ) -> None:
+        super().__init__(context, request, timeout)
         self._unread: deque[tuple[kv_pb2.WatchResponse, float]] = deque()
-        """With the times of their arrival."""
+        """The unread responses, each with its monotonic time of arrival."""
         self._taken = 0
-        """Events of the first of them."""
+        """The number of events that were consumed from the first unread response."""
         self._tokens: dict[int, bytes] = {}
         self._backlog = Counter[int]()
-        """Unread responses, by shard."""
+        """The number of unread responses, by shard."""
         self._resyncing: dict[int, set[bytes]] = {}
-        """The keys that have come so far, by shard."""
+        """The keys that a running resync has delivered so far, by shard."""
 
     @property
     def resume_token(self) -> bytes:
-        """`kv.watch(..., resume=token)` goes on behind the last change that was taken, in any process. `kv.session(token)`
-        reads nothing older than that. Opaque."""
+        """An opaque token for the position after the last consumed change.
+
+        `kv.watch(..., resume_token=token)` continues from there in any process, and `kv.session(token)` reads
+        nothing older.
+        """
         tokens = self._tokens.copy()  # This needs no mutex, which a forked child may inherit locked.
         return self._request.resume if self._starting or not tokens else b"".join(tokens.values())
 
     async def __aiter__(self) -> AsyncIterator[Change | Resync]:
-        is_own = not self._feeds
+        is_own = not self._shard_watches
         if is_own:
             await self.open()
         try:
@@ -57,15 +67,29 @@ class AsyncWatch(Subscription):
             if is_own:
                 await self.close()
 
-    async def next(self, timeout: float | None = None) -> Change | Resync | None:
-        """The next change; None if none comes within `timeout` seconds (0: is there), or the watch is closed. Cancelling it
-        loses nothing. Raises `Compacted` (only with `resync=False`), `ClientClosed`."""
-        until = 0.0 if timeout == 0 else self._client.until(timeout)
+    async def next(self, wait_timeout: Duration | None = None) -> Change | Resync | None:
+        """Wait for the next event. Cancelling this method loses no event.
+
+        Args:
+            wait_timeout: Seconds to wait. None waits indefinitely, and 0 returns only an event that has
+                arrived.
+
+        Returns:
+            The next `Change` or `Resync`, or None if the time ran out or the watch is closed.
+
+        Raises:
+            Compacted: The watch has missed changes and was created with `resync=False`.
+            ClientClosed: The client was closed, or the watch belongs to a parent process.
+        """
+        wait_s = wait_seconds(wait_timeout)
+        if wait_s != 0:
+            self._context.until(None)
+        until = math.inf if wait_s is None else time.monotonic() + wait_s
         self._check_opened()
         if self._streams.binding.is_gone() and not self._is_closed:
             raise ClientClosed(
-                "this watch belongs to the process that this one was forked from, or to an event loop that has ended; "
-                "continue with kv.watch(..., resume=watch.token)",
+                "this watch belongs to the process that this one was forked from, or to an event loop that "
+                "has ended; continue with kv.watch(..., resume_token=watch.resume_token)",
                 definite=True,
             )
         if self._is_closed:
@@ -82,28 +106,27 @@ class AsyncWatch(Subscription):
                 await self._changed.wait(until)
         return None
 
-    def on_response(self, response: kv_pb2.WatchResponse) -> None:
-        """See `Sink`."""
+    def _on_response(self, response: kv_pb2.WatchResponse) -> None:
         served = response.served
-        is_mark = response.state == MARK
+        is_progress = response.state == PROGRESS
         is_first = served.shard in self._starting
-        if is_first or (is_mark and not self._backlog[served.shard]):
+        if is_first or (is_progress and not self._backlog[served.shard]):
             self._starting.discard(served.shard)
             self._tokens[served.shard] = served.session
-        if not is_mark:
+        if not is_progress:
             self._backlog[served.shard] += 1
             self._unread.append((response, time.monotonic()))
-        if is_first or not is_mark:
+        if is_first or not is_progress:
             self._changed.notify_all()
 
     def _take(self) -> Change | Resync | None:
-        """The next event, or response without any; None: it is nothing to tell."""
+        """Consume one event, or one response without events. Return None if there is nothing to deliver."""
         response, arrived = self._unread[0]
         served = response.served
         events = response.events
         shard = served.shard
         token = served.session
-        told: Change | Resync | None = None
+        delivered: Change | Resync | None = None
         if events:
             event = events[self._taken]
             self._taken += 1
@@ -111,15 +134,15 @@ class AsyncWatch(Subscription):
             if shard in self._resyncing:
                 self._resyncing[shard].add(event.item.key)
             if event.kind != kv_pb2.EVENT_KIND_UNCHANGED:
-                told = change_from(event, response, time.monotonic() - arrived)
+                delivered = change_from(event, response, time.monotonic() - arrived)
         elif response.state == RESET and response.again:
             self._resyncing[shard] = set()
         elif response.state == SYNCED and shard in self._resyncing:
-            told = Resync(shard, self._shards, frozenset(self._resyncing.pop(shard)))
+            delivered = Resync(shard=shard, shards=self._shards, keys=frozenset(self._resyncing.pop(shard)))
         self._tokens[shard] = token
         if self._taken == len(events):
             self._unread.popleft()
             self._backlog[shard] -= 1
             self._taken = 0
-            self._streams.feeds.on_read(self._feeds[shard], response.cost)
-        return told
+            self._streams.multiplexer.on_read(self._shard_watches[shard], response.cost)
+        return delivered

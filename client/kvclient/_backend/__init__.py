@@ -1,1 +1,1 @@
-"""The primitives that differ between asyncio and threads: `async_` and `sync` have the same names, the client one source."""
+"""The concurrency primitives of the two clients. The modules `async_` and `sync` define the same names."""

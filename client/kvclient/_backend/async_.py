@@ -1,6 +1,6 @@
-"""Primitives on asyncio: one event loop, no locks.
+"""The concurrency primitives of the asyncio client.
 
-Owns nothing of the protocol. Invariant: cancelling whoever awaits one of these leaves it usable by the others.
+Invariant: cancelling a task that awaits one of these primitives leaves it usable by other tasks.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
 from kvclient.types import StrOrBytes
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvcommon.transport import async_channel
 from kvcommon.watch_stream import AsyncWatchStream
@@ -33,16 +33,16 @@ WatchStream = AsyncWatchStream
 OnDone = Callable[[Any, Exception | None], None]
 _Item = tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]
 Pairs = Mapping[Any, Any] | Iterable[_Item] | AsyncIterable[_Item]
-"""Keys and values, one after the other."""
+"""The items that `put_many` accepts."""
 
 WAKEUP_CHECK_S = math.inf
-"""How long to wait before looking whether a wake-up was lost; none is."""
+"""The interval at which waiters check for a lost wake-up. On asyncio none is ever lost."""
 SHORT_S = 0.25
-"""A wait shorter than that gets a timer of its own: ten milliseconds would matter to it."""
+"""A shorter wait gets its own timer, because the 10 ms resolution of `TimerWheel` would be too coarse."""
 
 
 class Mutex:
-    """Nothing to exclude: code without `await` is never interrupted."""
+    """A lock that does nothing, because asyncio never interrupts code between two awaits."""
 
     __slots__ = ()
 
@@ -53,15 +53,15 @@ class Mutex:
         return None
 
     def acquire(self, timeout: float) -> bool:
-        """It is free."""
+        """Return True, because the lock is always free."""
         return True
 
     def release(self) -> None:
-        """And stays so."""
+        """Do nothing."""
 
 
 class LoopBinding:
-    """The process that a client's connections belong to, and the event loop on which the client was first used there."""
+    """The process that owns a client's connections, and the event loop on which the client was first used."""
 
     __slots__ = ("_loop", "_pid")
 
@@ -70,20 +70,20 @@ class LoopBinding:
         self._pid = os.getpid()
 
     def check(self) -> None:
-        """Raise `InvalidArgument` on another event loop."""
+        """Bind to the running event loop at the first call. Raise `InvalidArgument` on any other loop."""
         loop = asyncio.get_running_loop()
         if self._loop is None:
             self._loop = loop
         elif self._loop is not loop:
-            message = "this client belongs to another event loop; make one for each asyncio.run"
+            message = "this client belongs to another event loop; create one for each asyncio.run"
             raise InvalidArgument(message, metadata={"field": "client"})
 
     def is_inherited(self) -> bool:
-        """Return True in a forked child of that process."""
+        """Return True in a forked child of the owning process."""
         return self._pid != os.getpid()
 
     def is_gone(self) -> bool:
-        """Return True if the client's tasks will never run again: in a forked child, or when the loop is closed."""
+        """Return True if the client's tasks will never run again, after a fork or because the loop is closed."""
         return self._pid != os.getpid() or (self._loop is not None and self._loop.is_closed())
 
     def is_stopped(self) -> bool:
@@ -91,16 +91,16 @@ class LoopBinding:
         return self._pid != os.getpid() or (self._loop is not None and not self._loop.is_running())
 
     def later(self, run: Callable[[], None]) -> None:
-        """Have the loop run something, from any thread."""
+        """Schedule `run` on the loop. Any thread may call this."""
         if self._loop is not None and not self.is_gone():
-            with contextlib.suppress(RuntimeError):  # (It was closed just now.)
+            with contextlib.suppress(RuntimeError):  # The loop may have been closed in the meantime.
                 self._loop.call_soon_threadsafe(run)
 
 
 class TimerWheel:
-    """Wakes those whose deadline passes, with one timer for all deadlines of the same hundredth of a second.
+    """Wakes futures at their deadlines, with one timer for all deadlines within the same 10 ms.
 
-    A timer for each operation would be a fifth of its cost: almost none of them ever fires.
+    A timer for each operation would be a fifth of the operation's cost, and almost none of them ever fires.
     """
 
     __slots__ = ("_slots",)
@@ -109,41 +109,41 @@ class TimerWheel:
         self._slots: dict[int, dict[Future, None]] = {}
 
     def slot(self, deadline: float, remaining: float) -> dict[Future, None]:
-        """Who is put in here is woken at `deadline` or up to 10 ms later; take it out when it need not be."""
+        """Return the set of futures that are woken at `deadline` or up to 10 ms later."""
         number = int(deadline * 100.0) + 1
         slot = self._slots.get(number)
         if slot is None:
             slot = self._slots[number] = {}
-            asyncio.get_running_loop().call_later(remaining + (number / 100.0 - deadline), self._ring, number)
+            asyncio.get_running_loop().call_later(remaining + (number / 100.0 - deadline), self._fire, number)
         return slot
 
-    def _ring(self, number: int) -> None:
-        for outcome in list(self._slots.pop(number)):
-            outcome.set()
+    def _fire(self, number: int) -> None:
+        for result in list(self._slots.pop(number)):
+            result.set()
 
 
 class Future:
-    """What one caller waits for, once."""
+    """A one-shot event for a single waiter."""
 
     __slots__ = ("_alarm", "_future")
 
-    def __init__(self, alarm: TimerWheel) -> None:
-        self._alarm = alarm
+    def __init__(self, timers: TimerWheel) -> None:
+        self._timers = timers
         self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def set(self) -> None:
-        """It is here. Harmless when nobody waits any more."""
+        """Wake the waiter. This is harmless if it has stopped waiting."""
         if not self._future.done():
             self._future.set_result(None)
 
     async def wait(self, deadline: float) -> None:
-        """Until it is here, or the monotonic time `deadline`."""
+        """Wait until `set` is called or the monotonic time `deadline` passes."""
         if deadline == math.inf:
             await self._future
             return
         remaining = deadline - time.monotonic()
         if remaining > SHORT_S:
-            slot = self._alarm.slot(deadline, remaining)
+            slot = self._timers.slot(deadline, remaining)
             slot[self] = None
             try:
                 await self._future
@@ -158,7 +158,7 @@ class Future:
 
 
 class Condition:
-    """Wakes those who wait for something to change; `mutex` guards it, and is held for both."""
+    """A condition variable. Its mutex must be held for `wait` and for `notify_all`."""
 
     __slots__ = ("_waiters",)
 
@@ -166,12 +166,12 @@ class Condition:
         self._waiters: list[asyncio.Future[None]] = []
 
     def notify_all(self) -> None:
-        """It has changed."""
+        """Wake all waiters."""
         for waiter in self._waiters:
             _wake(waiter)
 
     async def wait(self, deadline: float) -> None:
-        """Until then, or about the monotonic time `deadline`."""
+        """Wait for a notification, or until about the monotonic time `deadline`."""
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
         timer = (
@@ -194,7 +194,7 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class Task:
-    """Work that runs in a task of its own and ends by itself. Cancelling the task that started it does not affect it."""
+    """Background work that ends by itself. Cancelling the task that started it does not affect it."""
 
     def __init__(self, run: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
         self.task = asyncio.get_running_loop().create_task(run(), name=name)
@@ -209,21 +209,21 @@ class Task:
 
 
 class TaskGroup:
-    """A group of jobs that can be waited for."""
+    """A group of background tasks that can be waited for."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> Task:
-        """Start a job."""
-        job = Task(run, self._name)
-        self._tasks.add(job.task)
-        job.task.add_done_callback(self._tasks.discard)
-        return job
+        """Start a task in the group."""
+        started = Task(run, self._name)
+        self._tasks.add(started.task)
+        started.task.add_done_callback(self._tasks.discard)
+        return started
 
     async def ended(self, deadline: float) -> None:
-        """Wait until all jobs have ended, or until the monotonic time `deadline`."""
+        """Wait until all tasks have ended, or until the monotonic time `deadline`."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=deadline - time.monotonic())
 
@@ -242,19 +242,20 @@ def run_from_accessor(run: Callable[[], Any], error: Exception) -> None:
 
 
 class Deferred:
-    """Operations begin in the turn of the event loop behind the one that starts them; `go_on` is called between the two.
+    """Runs a callback once in the next iteration of the event loop, however many callers request it.
 
-    Thousands that are started together take seconds of one turn. No answer can be read meanwhile, so no time must run yet.
+    Starting thousands of operations can take seconds of one iteration. No response can be read meanwhile, so
+    their admission, which starts their timeouts, is deferred to the next iteration.
     """
 
     __slots__ = ("_go_on", "_is_due")
 
-    def __init__(self, go_on: Callable[[], None]) -> None:
-        self._go_on = go_on
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
         self._is_due = False
 
     async def run(self) -> None:
-        """Wait for it."""
+        """Schedule the callback and wait until it has run."""
         if not self._is_due:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._end)
@@ -262,11 +263,11 @@ class Deferred:
 
     def _end(self) -> None:
         self._is_due = False
-        self._go_on()
+        self._callback()
 
 
 class Semaphore:
-    """At most so many at once."""
+    """A semaphore whose `acquire` takes a deadline."""
 
     __slots__ = ("_semaphore",)
 
@@ -274,7 +275,7 @@ class Semaphore:
         self._semaphore = asyncio.Semaphore(size)
 
     async def acquire(self, deadline: float) -> bool:
-        """Wait for a place until the monotonic time `deadline`; False: there was none."""
+        """Wait for a permit until the monotonic time `deadline`. Return False if there was none."""
         if not self._semaphore.locked() or deadline == math.inf:
             return await self._semaphore.acquire()
         try:
@@ -284,12 +285,12 @@ class Semaphore:
             return False
 
     def release(self) -> None:
-        """Give the place back."""
+        """Return the permit."""
         self._semaphore.release()
 
 
 class Background:
-    """Calls that nobody awaits."""
+    """Runs RPCs that report their outcome to a callback."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
@@ -297,7 +298,7 @@ class Background:
     def call(
         self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
     ) -> None:
-        """Make a call; `on_done(response, error)` follows, exactly once."""
+        """Start an RPC. `on_done(response, error)` is called exactly once."""
         task = asyncio.get_running_loop().create_task(self._call(method, request, timeout, metadata, on_done))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -317,12 +318,12 @@ class Background:
         on_done(response, error)
 
     async def close(self) -> None:
-        """Wait until all have ended. They end because their channels are closed, before this."""
+        """Wait until all RPCs have ended. Their channels must already be closed."""
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
-    """A channel to "host:port", carried by `transport`; it connects with its first call."""
+    """Return a channel to "host:port" that uses `transport`. It connects at its first RPC."""
     channel: Channel = authenticated(
         partial(async_channel, usable_transport(transport), target, OPTIONS), target, credentials
     )
@@ -330,7 +331,7 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
 
 
 async def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:
-    """One call. Raises `grpc.RpcError`, or `ChannelClosed`."""
+    """Make one RPC. Raise `grpc.RpcError` or `ChannelClosed` if it fails."""
     try:
         call = method(request, timeout=timeout, metadata=metadata)
     except grpc.aio.UsageError:
@@ -349,7 +350,7 @@ async def invoke(method: Any, request: Any, timeout: float | None, metadata: Met
 
 
 async def _wait_for_grpcio(call: Any) -> None:
-    """Wait until a call has ended. Awaiting it directly would replace a cancellation by one that anyio does not recognize."""
+    """Wait for an RPC. Awaiting it directly would replace a cancellation by one that anyio does not know."""
     ended = asyncio.get_running_loop().create_future()
     call.add_done_callback(lambda _: _wake(ended))
     try:
@@ -360,18 +361,18 @@ async def _wait_for_grpcio(call: Any) -> None:
 
 
 async def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
-    """What the body of a transaction returns. Raises `InvalidArgument` for what is not an async function."""
-    outcome = body(transaction) if callable(body) else body
-    if not (callable(body) and inspect.isawaitable(outcome)):
-        if inspect.iscoroutine(outcome):
-            outcome.close()
-        message = "body: is not an async function; give one that takes the transaction, as `async def transfer(t): ...`"
+    """Run the body of a transaction. Raise `InvalidArgument` if it is not an async function."""
+    result = body(transaction) if callable(body) else body
+    if not (callable(body) and inspect.isawaitable(result)):
+        if inspect.iscoroutine(result):
+            result.close()
+        message = "body: expected an async function that takes the transaction, such as `async def f(t): ...`"
         raise InvalidArgument(message, metadata={"field": "body"})
-    return await outcome
+    return await result
 
 
 async def each(items: Any) -> AsyncIterator[Any]:
-    """One after the other, from an iterable or an async iterable. Raises `InvalidArgument` for anything else."""
+    """Iterate over an iterable or an async iterable. Raise `InvalidArgument` for anything else."""
     if isinstance(items, AsyncIterable):
         async for item in items:
             yield item
@@ -383,32 +384,31 @@ async def each(items: Any) -> AsyncIterator[Any]:
 
 
 async def sleep(seconds: float) -> None:
-    """Wait."""
     await asyncio.sleep(seconds)
 
 
 async def close_channel(channel: Channel) -> None:
-    """Close; calls under way are cancelled."""
+    """Close a channel and cancel its RPCs in flight."""
     await channel.close()
 
 
-def abandon(home: LoopBinding, channels: Sequence[Channel]) -> None:
-    """Close what a client left open that nobody has any more, on its loop."""
+def abandon(binding: LoopBinding, channels: Sequence[Channel]) -> None:
+    """Close the channels of a garbage-collected client on its event loop."""
 
     def close() -> None:
         closing = asyncio.gather(*(channel.close() for channel in channels), return_exceptions=True)
         _closing.add(closing)
         closing.add_done_callback(_closing.discard)
 
-    home.later(close)
+    binding.later(close)
 
 
 _closing: set[asyncio.Future[Any]] = set()
-"""(A loop keeps no task alive.)"""
+"""Strong references to cleanup tasks, because the event loop keeps only weak ones."""
 
 
 def current_caller() -> object:
-    """Return a value that is equal for calls from the same task, and that does not keep the task alive."""
+    """Return a value that identifies the current task without keeping it alive."""
     task = asyncio.current_task()
     return None if task is None else weakref.ref(task)
 
@@ -422,7 +422,7 @@ class CancelScope:
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
-        # A finished task keeps its result, which may be the lock. A strong reference would keep that from being collected.
+        # A finished task keeps its result, which may be the lock. A strong reference would keep that alive.
         self._task = weakref.ref(task)
         self._cancelling = task.cancelling()
         self._is_inside = True
@@ -437,7 +437,7 @@ class CancelScope:
             self._is_cancelled = task.cancel()
 
     def leave(self, error: BaseException | None) -> bool:
-        """End the block. Return True if `error` is the interruption, and the task has no other cancellation pending."""
+        """End the block. Return True if `error` is the interruption and no other cancellation is pending."""
         was_cancelled = self._is_cancelled
         self._is_inside = False
         self._is_cancelled = False

@@ -1,8 +1,7 @@
-"""How both kinds of channel are set up.
+"""The gRPC channel options and the fork handling that both backends share.
 
-Owns the gRPC options. A connection of its own for every client (`use_local_subchannel_pool`), so that two clients in a process
-do not share one socket; retries off, because only the SDK knows what is definite; answers of any size, because the lane bounds
-what is asked for.
+Each client gets its own sockets. gRPC's retries are off, because only the SDK knows which failures are
+definite. Responses may have any size, because the batcher bounds what is requested.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_retries", 0),
     ("grpc.service_config_disable_resolution", 1),
-    # A restarted node is used soon: 0.1 s, growing to 0.5 s, since the others may be restarted right after it; and an attempt
-    # to connect lasts at most 1 s.
+    # Reconnect to a restarted node quickly, because other nodes may be restarted right after it. The backoff
+    # grows from 0.1 s to 0.5 s, and one attempt lasts at most 1 s.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 1_000),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A connection that says nothing for half a second, while calls are under way, is asked whether it lives, and given up 1.5 s
-    # later: a NAT, a VPN or a proxy may have forgotten it, or the host is gone. (However often that takes: gRPC would ask
-    # twice, and then once a minute. And of the two time-outs grpcio 1.86 knows only the second, by default 60 s.)
+    # Ping a connection that is silent for 0.5 s while RPCs are in flight, and drop it 1.5 s later: a NAT, VPN
+    # or proxy may have forgotten it. By default gRPC would ping only twice and then once a minute. Of the two
+    # timeout options, grpcio 1.86 knows only the second.
     ("grpc.keepalive_time_ms", 500),
     ("grpc.keepalive_timeout_ms", 1_500),
     ("grpc.http2.ping_timeout_ms", 1_500),
@@ -35,7 +34,7 @@ OPTIONS: tuple[tuple[str, int], ...] = (
 
 
 class ChannelClosed(Exception):
-    """The client closed the channel: `sent` says whether the call may have left."""
+    """The client has closed the channel. `sent` is True if the RPC may have been sent."""
 
     def __init__(self, sent: bool) -> None:
         super().__init__("the client is closed")
@@ -47,12 +46,12 @@ _grpcio_pids: set[int] = set()
 
 
 def process_lock() -> threading.RLock:
-    """Return a lock that belongs to this process. A lock inherited by a fork may be held by a thread that the child lacks."""
+    """Return a lock for this process. An inherited lock may be held by a thread that a forked child lacks."""
     return _process_locks.setdefault(os.getpid(), threading.RLock())
 
 
 def usable_transport(transport: str) -> str:
-    """Return `transport`, or "kvwire" if an ancestor of this process used grpcio, which may then crash (ADR 21)."""
+    """Return `transport`, or "kvwire" if an ancestor process used grpcio, which may then crash (ADR 21)."""
     if transport == "grpcio":
         if _grpcio_pids - {os.getpid()}:
             return "kvwire"
@@ -61,8 +60,6 @@ def usable_transport(transport: str) -> str:
 
 
 def not_iterable(items: object) -> InvalidArgument:
-    """The error of many items that are none."""
-    message = (
-        f"items: is {type(items).__name__}; give a mapping, or pairs of key and value, one after the other"
-    )
+    """Return the error for an `items` argument that is not iterable."""
+    message = f"items: expected a mapping or an iterable of (key, value) pairs, got {type(items).__name__}"
     return InvalidArgument(message, metadata={"field": "items"})

@@ -1,6 +1,7 @@
-"""Primitives on threads: the callers' own, and gRPC's, which runs the callbacks of calls that nobody waits for.
+"""The concurrency primitives of the blocking client.
 
-Owns nothing of the protocol. Only what goes on between operations, as a watch, has threads of its own.
+Operations run on their callers' threads, and RPC callbacks on the transport's. Only watches and lease
+renewals have threads of their own.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from typing import Any
 
 import grpc
 
-from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
 from kvclient.types import StrOrBytes
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvcommon.transport import blocking_channel
 from kvcommon.watch_stream import BlockingWatchStream
@@ -31,19 +32,19 @@ Channel = grpc.Channel
 WatchStream = BlockingWatchStream
 OnDone = Callable[[Any, Exception | None], None]
 Pairs = Mapping[Any, Any] | Iterable[tuple[StrOrBytes, Any] | tuple[StrOrBytes, Any, Any]]
-"""Keys and values, one after the other."""
+"""The items that `put_many` accepts."""
 
 WAKEUP_CHECK_S = 5.0
-"""How long to wait before looking whether a wake-up was lost: a signal handler may raise in the thread that gives it."""
+"""The interval at which waiters check for a wake-up that was lost because a signal handler raised."""
 
 
 def Mutex() -> threading.Lock:
-    """Return a new lock. The class is looked up each time, because gevent may replace it after this module is imported."""
+    """Return a new lock. The class is looked up each time, because gevent may patch it after this import."""
     return threading.Lock()
 
 
 class LoopBinding:
-    """The process that a client's connections and threads belong to."""
+    """The process that owns a client's connections and threads."""
 
     __slots__ = ("_pid",)
 
@@ -54,37 +55,37 @@ class LoopBinding:
         """Do nothing: any thread may use the client."""
 
     def is_inherited(self) -> bool:
-        """Return True in a forked child of that process."""
+        """Return True in a forked child of the owning process."""
         return self._pid != os.getpid()
 
     def is_gone(self) -> bool:
-        """Return True if the client's threads will never run again: in a forked child, or while the interpreter exits."""
+        """Return True if the client's threads will never run again, after a fork or at interpreter exit."""
         return self._pid != os.getpid() or sys.is_finalizing()
 
     is_stopped = is_gone
 
 
 class TimerWheel:
-    """Threads wait with a time-out of their own."""
+    """A placeholder, because each thread waits with its own timeout."""
 
     __slots__ = ()
 
 
 class Future:
-    """What one caller waits for, once. A bare lock: a third of the cost of `threading.Event`."""
+    """A one-shot event for a single waiter. A bare lock costs a third as much as `threading.Event`."""
 
     __slots__ = ("_lock",)
 
-    def __init__(self, alarm: TimerWheel) -> None:
+    def __init__(self, timers: TimerWheel) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
 
     def set(self) -> None:
-        """It is here. Called once."""
+        """Wake the waiter. This may be called only once."""
         self._lock.release()
 
     def wait(self, deadline: float) -> None:
-        """Until it is here, or the monotonic time `deadline`."""
+        """Wait until `set` is called or the monotonic time `deadline` passes."""
         if deadline == math.inf:
             self._lock.acquire()
         else:
@@ -92,7 +93,7 @@ class Future:
 
 
 class Condition:
-    """Wakes those who wait for something to change; `mutex` guards it, and is held for both."""
+    """A condition variable. Its mutex must be held for `wait` and for `notify_all`."""
 
     __slots__ = ("_condition",)
 
@@ -100,11 +101,11 @@ class Condition:
         self._condition = threading.Condition(mutex)
 
     def notify_all(self) -> None:
-        """It has changed."""
+        """Wake all waiters."""
         self._condition.notify_all()
 
     def wait(self, deadline: float) -> None:
-        """Until then, or about the monotonic time `deadline`."""
+        """Wait for a notification, or until about the monotonic time `deadline`."""
         self._condition.wait(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
 
 
@@ -112,42 +113,41 @@ class Task:
     """Work that runs on a thread of its own and ends by itself."""
 
     def __init__(self, run: Callable[[], None], name: str) -> None:
-        self._thread = threading.Thread(target=self._run, args=(run, os.getpid()), name=name, daemon=True)
-        self._thread.start()
+        self.thread = threading.Thread(target=self._run, args=(run, os.getpid()), name=name, daemon=True)
+        self.thread.start()
 
     @staticmethod
     def _run(run: Callable[[], None], pid: int) -> None:
         run()
-        while (
-            pid != os.getpid()
-        ):  # A greenlet survives a fork, and `threading` logs an error if it ends in the child.
+        # A greenlet survives a fork, and `threading` logs an error if it ends in the child.
+        while pid != os.getpid():
             threading.Event().wait()
 
     def is_running(self) -> bool:
         """Return True until the work has ended."""
-        return self._thread.is_alive()
+        return self.thread.is_alive()
 
     def ended(self, deadline: float = math.inf) -> None:
         """Wait until the work has ended, or until the monotonic time `deadline`."""
-        self._thread.join(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
+        self.thread.join(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
 
 
 class TaskGroup:
-    """A group of jobs that can be waited for."""
+    """A group of background tasks that can be waited for."""
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._jobs: weakref.WeakValueDictionary[int, threading.Thread] = weakref.WeakValueDictionary()
+        self._threads: weakref.WeakValueDictionary[int, threading.Thread] = weakref.WeakValueDictionary()
 
     def start(self, run: Callable[[], None]) -> Task:
-        """Start a job."""
-        job = Task(run, self._name)
-        self._jobs[id(job._thread)] = job._thread
-        return job
+        """Start a task in the group."""
+        task = Task(run, self._name)
+        self._threads[id(task.thread)] = task.thread
+        return task
 
     def ended(self, deadline: float) -> None:
-        """Wait until all jobs have ended, or until the monotonic time `deadline`."""
-        for reference in self._jobs.valuerefs():
+        """Wait until all tasks have ended, or until the monotonic time `deadline`."""
+        for reference in self._threads.valuerefs():
             if (thread := reference()) is not None:
                 thread.join(max(0.0, deadline - time.monotonic()))
 
@@ -163,25 +163,26 @@ def run_from_accessor(run: Callable[[], None], error: Exception) -> None:
 
 
 class Deferred:
-    """Threads begin at once."""
+    """Runs a callback at once, because threads have no loop iteration to wait for."""
 
     __slots__ = ("_go_on",)
 
-    def __init__(self, go_on: Callable[[], None]) -> None:
-        self._go_on = go_on
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
 
     def run(self) -> None:
-        """Nothing to wait for."""
-        self._go_on()
+        """Run the callback."""
+        self._callback()
 
 
 class Semaphore:
-    """At most so many at once."""
+    """A semaphore whose `acquire` takes a deadline."""
 
     __slots__ = ("_permits",)
 
     def __init__(self, size: int) -> None:
-        # A signal handler can interrupt `threading.Semaphore` while that holds its inner lock. This queue is written in C.
+        # A signal handler can interrupt `threading.Semaphore` while it holds its inner lock. This queue is in
+        # C.
         self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
         for _ in range(size):
             self._permits.put(None)
@@ -200,12 +201,12 @@ class Semaphore:
 
 
 class Background:
-    """Calls that nobody waits for."""
+    """Runs RPCs that report their outcome to a callback."""
 
     def call(
         self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
     ) -> None:
-        """Make a call; `on_done(response, error)` follows, exactly once, as a rule on a thread of gRPC's."""
+        """Start an RPC. `on_done(response, error)` is called exactly once, usually on a transport thread."""
         try:
             future = method.future(request, timeout=timeout, metadata=metadata)
         except ValueError:
@@ -214,7 +215,7 @@ class Background:
         future.add_done_callback(lambda done: on_done(*_result_of(done)))
 
     def close(self) -> None:
-        """Nothing to wait for: calls end with their channels."""
+        """Do nothing, because RPCs end with their channels."""
 
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
@@ -231,7 +232,7 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
 
 @grpc.Channel.register
 class _GrpcioChannel:
-    """Runs the codecs of unary calls outside grpcio, which would swallow an exception that a signal handler raises in them."""
+    """Runs the codecs of unary RPCs outside grpcio, which would swallow an exception from a signal handler."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner
@@ -248,13 +249,16 @@ class _GrpcioChannel:
         def call(request: Any, **arguments: Any) -> Any:
             return response_deserializer(raw(request_serializer(request), **arguments))
 
-        # A future's response is decoded on a thread of grpcio's, where no signal handler runs.
-        call.future = lambda request, **arguments: decoding.future(request_serializer(request), **arguments)  # type: ignore[attr-defined]
+        # A future's response is decoded on a grpcio thread, where no signal handler runs.
+        def future(request: Any, **arguments: Any) -> Any:
+            return decoding.future(request_serializer(request), **arguments)
+
+        call.future = future  # type: ignore[attr-defined]
         return call
 
 
 def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:
-    """One call. Raises `grpc.RpcError`, or `ChannelClosed`."""
+    """Make one RPC. Raise `grpc.RpcError` or `ChannelClosed` if it fails."""
     try:
         return method(request, timeout=timeout, metadata=metadata)
     except ValueError:
@@ -262,38 +266,35 @@ def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata 
 
 
 def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
-    """What the body of a transaction returns. Raises `InvalidArgument` for what is not a plain function."""
-    outcome = body(transaction) if callable(body) else None
-    if not callable(body) or inspect.isawaitable(outcome):
-        if inspect.iscoroutine(outcome):
-            outcome.close()
-        message = (
-            "body: is not a plain function; give one that takes the transaction, as `def transfer(t): ...`"
-        )
+    """Run the body of a transaction. Raise `InvalidArgument` if it is not a regular function."""
+    result = body(transaction) if callable(body) else None
+    if not callable(body) or inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        message = "body: expected a regular function that takes the transaction, such as `def f(t): ...`"
         raise InvalidArgument(message, metadata={"field": "body"})
-    return outcome
+    return result
 
 
 def each(items: Any) -> Iterator[Any]:
-    """One after the other, from an iterable. Raises `InvalidArgument` for anything else."""
+    """Iterate over an iterable. Raise `InvalidArgument` for anything else."""
     if not isinstance(items, Iterable):
         raise not_iterable(items)
     yield from items
 
 
 def sleep(seconds: float) -> None:
-    """Wait."""
     time.sleep(seconds)
 
 
 def close_channel(channel: Channel) -> None:
-    """Close; calls under way are cancelled."""
+    """Close a channel and cancel its RPCs in flight."""
     channel.close()
 
 
-def abandon(home: LoopBinding, channels: Sequence[Channel]) -> None:
-    """Close what a client left open that nobody has any more."""
-    if not home.is_gone():
+def abandon(binding: LoopBinding, channels: Sequence[Channel]) -> None:
+    """Close the channels of a garbage-collected client."""
+    if not binding.is_gone():
         for channel in channels:
             channel.close()
 
@@ -308,7 +309,7 @@ def _result_of(done: Any) -> tuple[Any, Exception | None]:
 
 
 def current_caller() -> object:
-    """Return a value that is equal for calls from the same thread, and that does not keep the thread alive."""
+    """Return a value that identifies the current thread without keeping it alive."""
     return weakref.ref(threading.current_thread())
 
 

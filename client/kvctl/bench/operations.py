@@ -70,7 +70,11 @@ class Operations:
     async def txn(self, target: Target) -> bool:
         """Write two keys, both or none; mostly on two shards."""
         first, second = self._workload.two_keys()
-        await target.txn().then(Put(first, self._workload.value()), Put(second, self._workload.value())).commit()
+        await (
+            target.txn()
+            .then(Put(first, self._workload.value()), Put(second, self._workload.value()))
+            .commit()
+        )
         return False
 
     async def range(self, target: Target) -> bool:

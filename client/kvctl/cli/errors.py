@@ -236,8 +236,8 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
     """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 
-    from kvclient._auth_channel import credentials_of
     from kvclient.errors import TLS_ADVICE
+    from kvcommon.auth_channel import credentials_of
     from kvcommon.tls_errors import explain_tls_failure
 
     call: Any = error  # grpcio raises objects that are both the error and its call

@@ -43,7 +43,7 @@ def item_json(call: Context, key: bytes, item: Any) -> dict[str, Any]:
         "hlc": item.hlc,
         "time": hlc_time(item.hlc),
         "tentative": item.tentative,
-        **({} if item.ttl is None else {"ttl_s": item.ttl}),
+        **({} if item.ttl_remaining is None else {"ttl_s": item.ttl_remaining}),
         **({"lease": str(item.lease)} if item.lease else {}),
     }
 

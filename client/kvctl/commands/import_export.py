@@ -79,7 +79,8 @@ def _items(call: Context, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, 
             raise
         with open_client(call) as client:
             yield from (
-                (Item(one.key, one.value, one.ttl_remaining), one.lease or 0) for one in client.range(prefix=prefix)
+                (Item(one.key, one.value, one.ttl_remaining), one.lease or 0)
+                for one in client.range(prefix=prefix)
             )
         note(f"read page by page, and so not of one moment: that takes {WITHOUT_CUT[failure.reason]}")
         return

@@ -414,9 +414,7 @@ def operation(
     with open_client(call) as client:
         result = client.write_status(operation_id)
         while (
-            wait
-            and result.state in (WriteState.PENDING, WriteState.UNKNOWN)
-            and time.monotonic() < deadline
+            wait and result.state in (WriteState.PENDING, WriteState.UNKNOWN) and time.monotonic() < deadline
         ):
             time.sleep(SETTLE_POLL_S)
             result = client.write_status(operation_id)

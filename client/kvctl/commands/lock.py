@@ -64,11 +64,14 @@ def lock(
         with suppress(
             KvError
         ):  # This is only a courtesy. Waiting for the lock reports any error that matters.
-            if sys.stderr.isatty() and len(holders := client.lock_queue(name, limit=limit, timeout=1)) >= limit:
+            if (
+                sys.stderr.isatty()
+                and len(holders := client.lock_queue(name, limit=limit, timeout=1)) >= limit
+            ):
                 note(
                     f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}"
                 )
-        with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
+        with client.semaphore(name, limit, ttl=ttl, wait_timeout=wait, lock_delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.fencing_token
             outcome = guarded(program, lambda: held.ttl_remaining, GRACE_S)
             if outcome.expired:

@@ -90,7 +90,7 @@ def _each(changes: Watch) -> Iterator[Change | Resync]:
     was_stale = False
     try:
         while not interrupted:
-            if (change := changes.next(timeout=0.1)) is not None:
+            if (change := changes.next(wait_timeout=0.1)) is not None:
                 yield change
             elif (changes.stale_for > STALE_S) != was_stale:
                 was_stale = not was_stale

@@ -77,9 +77,7 @@ class Checks:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 
-    async def settled(
-        self, client: kvclient.AsyncClient, operation_id: str
-    ) -> kvclient.WriteStatus | None:
+    async def settled(self, client: kvclient.AsyncClient, operation_id: str) -> kvclient.WriteStatus | None:
         """Wait until an eventual write has its place in the log. Returns the last answer; None: there was none."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         result = None

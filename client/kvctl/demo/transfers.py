@@ -183,7 +183,9 @@ class Transfers:
         """All balances, in one read-only transaction."""
         from kvclient import Get
 
-        result = await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).commit()
+        result = (
+            await self._client.txn().then(*(Get(key) for pair in self.pairs for key in pair.keys)).commit()
+        )
         return [int(value.text) for value in cast("tuple[Value, ...]", result.results)]
 
 

@@ -8,8 +8,8 @@ from typing import Any, Self
 
 import grpc
 
-from kvclient._auth_channel import authenticated
 from kvclient.errors import InvalidArgument
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvcommon.transport import blocking_channel
 from kvctl.cli.errors import CliError, from_rpc_error, usage

@@ -11,6 +11,7 @@ import pytest
 import kvclient
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
+from tests.support.values import bytes_of
 
 pytestmark = pytest.mark.usefixtures("carried_by")
 
@@ -21,17 +22,17 @@ STEPS = range(24)
 async def idle(kv: kvclient.AsyncClient) -> None:
     """Wait until no call is under way; then every slot must be free, no queue hold anything, and no
     write be outstanding."""
-    while kv._pool.background._tasks:
-        await asyncio.gather(*kv._pool.background._tasks, return_exceptions=True)
+    while kv._context.executor.pool.background._tasks:
+        await asyncio.gather(*kv._context.executor.pool.background._tasks, return_exceptions=True)
         await asyncio.sleep(0)
-    for connection in kv._pool.connections.values():
+    for connection in kv._context.executor.pool.connections.values():
         assert (connection._batcher.in_flight, connection._batcher.queued) == (0, 0)
-    session = kv._request_ids._session
+    session = kv._context.executor._request_ids._session
     assert session is None or (session.acknowledged == session._last and not session._ended)
 
 
 async def _copy(t: Any) -> None:
-    t.put("k", await t.get("j") or b"")
+    t.put("k", bytes_of(await t.get("j")) or b"")
 
 
 async def _range(kv: Any) -> None:
@@ -45,7 +46,7 @@ OPERATIONS: list[Callable[[Any], Coroutine[Any, Any, object]]] = [
     lambda kv: kv.batch().put("k", "v").get("k").get("j").run(),
     lambda kv: kv.session().put("k", "v"),
     _range,
-    lambda kv: kv.txn().then(kvclient.Put("k", "v")).run(),
+    lambda kv: kv.txn().then(kvclient.Put("k", "v")).commit(),
     lambda kv: kv.run_in_transaction(_copy),
 ]
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient import Consistency, WriteState, ReplicaRole, SupersededReason, errors
+from kvclient import Consistency, ReplicaRole, SupersededReason, WriteState, errors
 from tests.support.fake_cluster import FakeCluster, running_cluster
 
 LONE_SURROGATE = "\ud800"
@@ -158,7 +158,7 @@ async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
     node = next(iter(cluster.nodes.values()))
     for other in cluster.nodes.values():
         if other is not node:
-            kv._router.health.of(other.address).on_latency(9.0)
+            kv._context.router.health.of(other.address).on_latency(9.0)
     await kv.put("k", "v", consistency="eventual")
     tentative = [await kv.get("k", consistency="eventual") for _ in range(20)]
     assert any(value is not None and value.tentative for value in tentative)
@@ -185,7 +185,7 @@ async def test_session_reads_its_writes_from_a_lagging_replica(
     for node in cluster.nodes.values():
         if node is not leader:
             node.lag = {shard.number: 0 for shard in cluster.shards}
-    kv._router.health.of(leader.address).on_latency(9.0)
+    kv._context.router.health.of(leader.address).on_latency(9.0)
     session = kv.session()
     await session.put("k", "v")
     for _ in range(20):
@@ -390,7 +390,7 @@ async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> No
     kv = kvclient.connect(uri)
     with pytest.raises(errors.Unavailable):
         await kv.open()
-    opening = asyncio.create_task(kv.open(timeout=60))
+    opening = asyncio.create_task(kv.open(wait_timeout=60))
     await asyncio.sleep(0)
     async with cluster:
         await opening
@@ -411,7 +411,7 @@ async def test_client_that_nobody_closed_is_collected_with_a_warning(
     """One client a request, never closed: its connections go with it."""
     kv = kvclient.connect(cluster.uri)
     await kv.put("k", "v")
-    channels = [connection.channel for connection in kv._pool.connections.values()]
+    channels = [connection.channel for connection in kv._context.executor.pool.connections.values()]
     with pytest.warns(ResourceWarning, match="was not closed: use `with`, or call close"):
         del kv
     async with asyncio.timeout(10):

@@ -42,7 +42,7 @@ WRITES: dict[str, Write] = {
     "batch": _through_batch,
     "session": lambda kv: kv.session().put("k", "v"),
     "session batch": lambda kv: _through_batch(kv.session()),
-    "txn": lambda kv: kv.txn().then(Put("k", "v")).run(),
+    "txn": lambda kv: kv.txn().then(Put("k", "v")).commit(),
 }
 every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
 

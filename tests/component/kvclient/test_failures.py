@@ -17,7 +17,7 @@ pytestmark = pytest.mark.usefixtures("carried_by")
 
 async def noticed(kv: kvclient.AsyncClient, node: str) -> None:
     """Wait until the client's end of the connection to a stopped node is down too: before that, a write may get lost in it."""
-    while kv._pool.connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
+    while kv._context.executor.pool.connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
         await asyncio.sleep(0.001)
 
 
@@ -209,4 +209,4 @@ async def test_refresh_after_a_failure_is_one_and_nobody_waits_for_it(
         node.refusals.extend((lambda kind, key: True, NO_LEADER) for _ in range(10))
     await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(30)))
     assert 1 <= cluster.calls("Topology") - before <= 3
-    assert kv._router.map is not None
+    assert kv._context.router.map is not None

@@ -125,8 +125,8 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
     """More than a page of keys; every key there is only if that is said."""
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         await kv.put_many([*pairs(1_005), ("other", "1")])
-        assert await kv.delete(prefix="k") == 1_005
-        assert await kv.delete(prefix="k") == 0
+        assert await kv.delete_prefix("k") == 1_005
+        assert await kv.delete_prefix("k") == 0
         assert [item.key async for item in kv.range()] == [b"other"]
         for wrong in (
             {"prefix": ""},
@@ -138,7 +138,7 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
                 await kv.delete(**wrong)  # type: ignore[call-overload]
         with pytest.raises(errors.InvalidArgument, match="prefix"):
             await kv.delete("other", prefix="o")  # type: ignore[call-overload]
-        assert await kv.delete(prefix="", all_keys=True) == 1
+        assert await kv.delete_prefix("", all_keys=True) == 1
 
 
 async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: FakeCluster) -> None:
@@ -147,7 +147,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put("one", json=documents["one"])
         await kv.batch().put("null", json=None).run()
-        assert await kv.put_many({"text": "x"}, json=True) == 1
+        assert await kv.put_many({"text": "x"}, as_json=True) == 1
         found = await kv.get_many(documents)
         assert {key: value.json() for key, value in found.items() if value} == documents
         assert {item.key.decode(): item.json() async for item in kv.range()} == documents
@@ -191,6 +191,6 @@ def test_blocking_client_has_all_of_it() -> None:
         found = kv.get_many(["k0001", "none"])
         assert [value and value.json() for value in found.values()] == [1, None]
         assert [item.text for item in kv.range(limit=2, reverse=True)] == [str(COUNT - 1), str(COUNT - 2)]
-        assert kv.delete(prefix="k") == COUNT
+        assert kv.delete_prefix("k") == COUNT
         with pytest.raises(errors.InvalidArgument, match="items"):
             kv.put_many(later(1))  # type: ignore[arg-type]

@@ -67,7 +67,7 @@ def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_wai
         kvclient.connect_sync(cluster.uri) as kv,
         ThreadPoolExecutor() as threads,
     ):
-        kv._admissions._limit.limit = 1
+        kv._context.executor.limiter._limit.limit = 1
         held = asyncio.Event()
         cluster.leader_of("k").faults.append(Fault(stall=held))
         first = threads.submit(kv.put, "k", "1", timeout=60)
@@ -91,7 +91,7 @@ async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(clust
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
         assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100
-        assert kv._admissions.size_max < LIMIT_INITIAL
+        assert kv._context.executor.limiter.size_max < LIMIT_INITIAL
 
 
 async def test_client_closed_all_that_wait_are_told(cluster: FakeCluster) -> None:

@@ -24,7 +24,7 @@ def test_sync_twin_is_what_the_generator_makes() -> None:
 
 
 def test_imports_only_what_the_thin_wheel_depends_on() -> None:
-    """Never the server, nor anything else that is not declared; `hashing` imports nothing but the hash, save for types."""
+    """Never the server, nor anything else that is not declared."""
     for path in sorted(PACKAGE.rglob("*.py")):
         roots = set()
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -34,18 +34,7 @@ def test_imports_only_what_the_thin_wheel_depends_on() -> None:
                 assert node.level == 0
                 roots.add((node.module or "").partition(".")[0])
         assert "kvcommon.certificates" not in path.read_text(encoding="utf-8"), path
-        if path.name == "certificates.py":  # For kvctl and nodes, which have it.
-            roots.remove("cryptography")
         assert roots - set(sys.stdlib_module_names) <= ALLOWED, path
-        if path.name == "hashing.py":
-            assert roots == {"__future__", "typing", "collections", "kvapi", "xxhash"}
-            assert not {"collections", "kvapi"} & _imported_at_run_time(path)
-
-
-def _imported_at_run_time(path: Path) -> set[str]:
-    """What a module imports outside of `if TYPE_CHECKING`."""
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    return {(node.module or "").partition(".")[0] for node in tree.body if isinstance(node, ast.ImportFrom)}
 
 
 def test_package_is_typed() -> None:

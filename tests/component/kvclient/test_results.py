@@ -28,4 +28,4 @@ async def test_results_of_reads_are_false_if_nothing_is_there(kv: AsyncClient) -
         results = [await kv.get(key), await kv.get_result(key), await kv.range_page(prefix=key)]
         results += (await kv.txn().then(Get(key), Range(prefix=key)).commit()).results
         assert [bool(result) for result in results] == [exists] * 5
-    assert RangePage((), b"next", ())
+    assert RangePage(items=(), next_page_token=b"next", served=())

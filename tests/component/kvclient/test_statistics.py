@@ -16,6 +16,7 @@ from kvclient._statistics import Counters
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
+from tests.support.values import bytes_of
 
 Counts = dict[tuple[str, str], dict[str, int]]
 
@@ -46,7 +47,7 @@ async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_ou
         await kv.count(prefix="k")
         await kv.locate("k")
         async with kv.transaction() as t:
-            t.put("j", await t.get("k") or b"")
+            t.put("j", bytes_of(await t.get("k")) or b"")
         await kv.batch().get("k").put("k", "w").put("k", "x", if_revision=99).run()
         found = kv.statistics()
     assert counts(found) == {

@@ -8,7 +8,7 @@ import pytest
 import kvnode.errors
 from kvapi.v1 import kv_pb2
 from kvclient import errors
-from kvclient._status import Failure, error_from, failure_of_call, failure_of_operation, never_connected
+from kvcommon.status import Failure, error_from, failure_of_call, failure_of_operation, never_connected
 from tests.support.fake_cluster import Refusal
 
 C = grpc.StatusCode

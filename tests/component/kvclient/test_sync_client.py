@@ -18,6 +18,7 @@ from kvclient import errors
 from kvclient._requests import get_call
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
 from tests.support.harness import until
+from tests.support.values import bytes_of
 
 Running = tuple[FakeCluster, Callable[[Any], Any]]
 
@@ -68,8 +69,8 @@ def test_sync_client_all_operations_work(running: Running) -> None:
         result = kv.txn().if_(kvclient.Key("tour/a").exists()).then(kvclient.Get("tour/a")).commit()
         assert isinstance(result.results[0], kvclient.Value)
         with kv.transaction() as t:
-            t.put("tour/d", t.get("tour/a") or b"")
-        assert kv.session().run_in_transaction(lambda t: t.get("tour/d")) == b"2"
+            t.put("tour/d", bytes_of(t.get("tour/a")) or b"")
+        assert bytes_of(kv.session().run_in_transaction(lambda t: t.get("tour/d"))) == b"2"
         assert kv.locate("tour/a").leader == cluster.leader_of("tour/a").address
     with pytest.raises(errors.ClientClosed):
         kv.get("tour/a")
@@ -112,7 +113,7 @@ def test_sync_client_threads_coalesce_and_every_one_gets_its_own_answer(running:
 
     with kvclient.connect_sync(cluster.uri) as kv:
         assert in_threads(16, work) == []
-        for connection in kv._pool.connections.values():
+        for connection in kv._context.executor.pool.connections.values():
             assert (connection._batcher.in_flight, connection._batcher.queued) == (0, 0)
     assert cluster.calls("Batch") > before
 
@@ -159,14 +160,14 @@ def test_sync_client_threads_that_increment_in_transactions_lose_none(running: R
     cluster, _ = running
 
     def increment(t: kvclient.OptimisticTransaction) -> None:
-        t.put("counter", str(int(t.get("counter") or 0) + 1))
+        t.put("counter", str(int(bytes_of(t.get("counter")) or 0) + 1))
 
     with kvclient.connect_sync(cluster.uri) as kv:
         assert in_threads(4, lambda number: kv.run_in_transaction(increment, timeout=20)) == []
         value = kv.get("counter")
         assert value is not None
         assert value.text == "4"
-        session = kv._request_ids._session
+        session = kv._context.executor._request_ids._session
         assert session is not None
         assert session.acknowledged == session._last >= 4
 
@@ -253,7 +254,7 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
 def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
     """Time limits and Ctrl-C raise between any two lines: the next operation finds a slot, a queue and a name for itself."""
     cluster, _ = running
-    with kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60&pipeline=1") as kv:
+    with kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60&max_inflight=1") as kv:
 
         def try_put() -> bool:
             # A lost slot is reclaimed by the first attempt after its timeout, which is therefore short and may expire.
@@ -262,7 +263,10 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
             return False
 
         def is_idle() -> bool:
-            return not any(one._batcher.in_flight or one._batcher.queued for one in kv._pool.connections.values())
+            return not any(
+                one._batcher.in_flight or one._batcher.queued
+                for one in kv._context.executor.pool.connections.values()
+            )
 
         kv.put("k", "0")
         line = 1
@@ -313,7 +317,7 @@ def test_sync_client_queued_call_whose_time_is_over_is_not_sent(running: Running
     """The error is definite, and the connection gets its slot back."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
-        connection = kv._pool.get(cluster.leader_of("late").address)
+        connection = kv._context.executor.pool.get(cluster.leader_of("late").address)
         call = get_call(b"late", kvclient.Consistency.STRONG, None)
         call.attempt_deadline = 0.0
         (ticket,) = connection.start([call])

@@ -23,6 +23,7 @@ from kvclient._tracing import LINKS_MAX, ServerAttributes, Tracing
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, FakeNode, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
+from tests.support.values import bytes_of
 
 
 class Trace:
@@ -250,9 +251,9 @@ async def _range(kv: Any) -> None:
         (_range, "Range", "bounded"),
         (lambda kv: kv.count(), "Range", "strong"),
         (lambda kv: kv.session().get("k"), "Get", "session"),
-        (lambda kv: kv.txn().then(kvclient.Put("k", "v")).run(), "Txn", "strong"),
-        (lambda kv: kv.txn().then(kvclient.Get("k")).run(), "Txn", "strong"),
-        (lambda kv: kv.operation("n1.1"), "Operation", None),
+        (lambda kv: kv.txn().then(kvclient.Put("k", "v")).commit(), "Txn", "strong"),
+        (lambda kv: kv.txn().then(kvclient.Get("k")).commit(), "Txn", "strong"),
+        (lambda kv: kv.write_status("n1.1"), "Operation", None),
         (lambda kv: kv.locate("k"), "Locate", None),
     ],
     ids=["delete", "range", "count", "session", "txn", "txn-read-only", "operation", "locate"],
@@ -281,7 +282,7 @@ async def test_spans_of_an_optimistic_transaction_are_those_of_its_reads_and_its
     """Each an operation."""
     traced = Trace()
     async with kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv, kv.transaction() as t:
-        t.put("j", await t.get("k") or b"")
+        t.put("j", bytes_of(await t.get("k")) or b"")
     (read,), (commit,) = traced.spans("Get"), traced.spans("Txn")
     assert _names(traced.stages(read) + traced.stages(commit)) == ["client.queue", "client.call"] * 2
 
@@ -518,8 +519,8 @@ async def test_cancelled_at_any_moment_every_operation_is_covered_by_its_stages(
             for task in running[2::3]:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
-        while kv._pool.background._tasks:
-            await asyncio.gather(*kv._pool.background._tasks)
+        while kv._context.executor.pool.background._tasks:
+            await asyncio.gather(*kv._context.executor.pool.background._tasks)
     mine = [span for span in traced.spans("Batch") if span.parent is None]
     outcomes = set()
     for span in traced.spans("Put") + mine:

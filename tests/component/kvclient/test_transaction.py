@@ -12,6 +12,7 @@ from kvclient import errors
 from kvclient._backend import async_ as backend
 from tests.support.fake_cluster import CONFLICT, OUTCOME_UNKNOWN, FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
+from tests.support.values import bytes_of
 
 
 async def text_of(kv: kvclient.AsyncClient, key: str) -> str | None:
@@ -27,7 +28,7 @@ async def test_transaction_commits_all_writes_at_its_end_in_one_txn(
     await kv.put("a", "1")
     await kv.put("c", "x")
     async with kv.transaction() as t:
-        balance = await t.get("a")
+        balance = bytes_of(await t.get("a"))
         assert balance == b"1"
         t.put("b", str(int(balance) + 1))
         t.delete("c")
@@ -47,7 +48,7 @@ async def test_transaction_sees_its_own_writes_and_reads_a_key_once(
     async with kv.transaction() as t:
         t.put("w", "1")
         t.put("w", "2")
-        assert await t.get("w") == b"2"
+        assert bytes_of(await t.get("w")) == b"2"
         t.delete("w")
         assert await t.get(b"w") is None
         t.put("w", "3")
@@ -88,9 +89,9 @@ async def test_transaction_read_again_after_a_change_is_the_first_answer_and_a_c
 
     async def lose() -> None:
         async with kv.transaction() as t:
-            assert await t.get("r") == b"1"
+            assert bytes_of(await t.get("r")) == b"1"
             await kv.put("r", "2")
-            assert await t.get("r") == b"1"
+            assert bytes_of(await t.get("r")) == b"1"
             t.put("r", "1 + 1")
 
     with pytest.raises(errors.Conflict):
@@ -203,7 +204,7 @@ async def test_transaction_commit_answer_lost_is_committed_once(
     """Although its own write changed what it had read: the retry is recognised."""
     await kv.put("a", "1")
     async with kv.transaction() as t:
-        t.put("a", str(int(await t.get("a") or 0) + 1))
+        t.put("a", str(int(bytes_of(await t.get("a")) or 0) + 1))
         cluster.leader_of("a").faults.append(Fault(lose_answer=True))
     assert await text_of(kv, "a") == "2"
 
@@ -218,7 +219,7 @@ async def test_transaction_of_a_session_is_seen_by_its_reads(
     async with session.transaction() as t:
         assert await t.get("k") is None
         t.put("k", "v")
-    assert await session.run_in_transaction(lambda t: t.get("k")) == b"v"
+    assert bytes_of(await session.run_in_transaction(lambda t: t.get("k"))) == b"v"
     assert await session.get("k") is not None
 
 
@@ -227,7 +228,7 @@ async def test_transaction_of_a_session_is_seen_by_its_reads(
 
 async def increment(t: kvclient.AsyncOptimisticTransaction) -> int:
     """One more in "n"."""
-    number = int(await t.get("n") or 0) + 1
+    number = int(bytes_of(await t.get("n")) or 0) + 1
     t.put("n", str(number))
     return number
 

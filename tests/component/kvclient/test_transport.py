@@ -100,7 +100,7 @@ async def test_put_nobody_listening_certainly_did_not_happen(
         await kv.put("k", "1", consistency="eventual")
         for node in cluster.nodes.values():
             await node.stop()
-        for connection in kv._pool.connections.values():
+        for connection in kv._context.executor.pool.connections.values():
             while connection.channel.get_state().name == "READY":
                 await asyncio.sleep(0)
         # The first backoff would outlast the timeout, so the client raises when it has tried each node.

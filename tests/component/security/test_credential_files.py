@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.serialization import (
 
 import kvclient
 import kvwire
-from kvclient import Credentials, _auth_channel
+from kvclient import Credentials
 from kvclient.errors import InvalidArgument
-from kvcommon import x509
+from kvcommon import auth_channel, x509
 from kvcommon.transport import async_channel
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.tls import Tls
@@ -208,7 +208,7 @@ def test_authority_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> N
 
 def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
     """Open a channel that follows the directory. It makes no connection."""
-    return _auth_channel.authenticated(
+    return auth_channel.authenticated(
         partial(async_channel, transport, "127.0.0.1:9", ()), "127.0.0.1:9", credentials
     )
 
@@ -216,14 +216,14 @@ def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
 def in_use(channel: Any) -> Credentials:
     """Return the credentials of the channel's next call."""
     channel.inner()
-    return _auth_channel.credentials_of(channel)
+    return auth_channel.credentials_of(channel)
 
 
 async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new token is taken meanwhile, and a channel that is opened meanwhile gets the last valid certificate too."""
-    monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY).write(tmp_path))
     valid = Issued("admin", AUTHORITY)
     early = Issued("admin", AUTHORITY, begins=DAY)
@@ -249,7 +249,7 @@ async def test_grpcio_client_keeps_its_certificate_if_the_new_key_is_unsupported
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its calls continue with the old certificate."""
-    monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY).write(tmp_path))
     channel = open_channel(first, "grpcio")
     Issued("admin", AUTHORITY, "Ed25519").write(tmp_path)

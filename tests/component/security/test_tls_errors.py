@@ -17,10 +17,10 @@ import pytest
 
 import kvwire
 from kvclient import Credentials, KvError
-from kvclient._auth_channel import authenticated
-from kvclient._status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvclient.errors import InvalidArgument
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import ANY_NODE, PLAIN
+from kvcommon.status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvcommon.transport import TRANSPORTS, async_channel
 from kvnode.doctor.probe import ProbeFailure, ask
 from tests.support.pki import DAY, Issued

@@ -49,7 +49,7 @@ def blocking(uri):
 
     def child():
         session.increment(key)
-        kv.put(f"{key}/random/{kv._rng.random()}", "")
+        kv.put(f"{key}/random/{kv._context.rng.random()}", "")
         assert (lock.owned(), bool(lease.lost), lock.acquire(blocking=False)) == (False, True, False)
         assert raises(errors.LockLost, lock.release)
         assert raises(errors.LeaseExpired, lambda: kv.put(f"{key}/leased", "", lease=lease))
@@ -84,9 +84,9 @@ def busy(uri):
         value = kv.increment(key).value
         assert int(mirror[key].text) >= value
         value = session.increment(key).value
-        mirror.wait_for(lambda: int(mirror[key].text) >= value, timeout=20)
+        mirror.wait_for(lambda: int(mirror[key].text) >= value, wait_timeout=20)
         assert raises(errors.ClientClosed, lambda: watch.next(0))
-        with kv.watch(f"{key}/watched", resume=watch.resume_token):
+        with kv.watch(f"{key}/watched", resume_token=watch.resume_token):
             watch.close()
 
     threads = [threading.Thread(target=load, daemon=True) for _ in range(2)]
@@ -97,7 +97,7 @@ def busy(uri):
     stop.set()
     kv.put(f"{key}/watched", "after")
     assert watch.next(20).text == "after"
-    mirror.wait_for(lambda: mirror[key].text == "20", timeout=20)
+    mirror.wait_for(lambda: mirror[key].text == "20", wait_timeout=20)
 
 
 def with_asyncio(uri):
@@ -109,7 +109,7 @@ def with_asyncio(uri):
         await kv.increment(key)
         async with kv, kv.lock(key) as lock, kv.mirror(key) as mirror:
             await asyncio.to_thread(in_children, 2, lambda: asyncio.run(child(lock, mirror)))
-            await mirror.wait_for(lambda: mirror[key].text == "3", timeout=20)
+            await mirror.wait_for(lambda: mirror[key].text == "3", wait_timeout=20)
             assert await lock.locked()
 
     async def child(lock, mirror):

@@ -11,6 +11,7 @@ from kvclient import AsyncOptimisticTransaction
 from kvnode.errors import KvnodeError
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
+from tests.support.values import bytes_of
 
 CLIENTS = 5
 TIME_S = 2.0
@@ -39,7 +40,7 @@ async def _count(world: World, name: str) -> int:
     until = world.loop.time() + TIME_S
 
     async def body(t: AsyncOptimisticTransaction) -> None:
-        number = int(await t.get(KEY) or 0)
+        number = int(bytes_of(await t.get(KEY)) or 0)
         t.put(b"note of " + name.encode(), b"%d" % number)
         t.put(KEY, b"%d" % (number + 1))
 

@@ -144,8 +144,8 @@ class Holders:
         rng = client.rng
         name = client.rng.choice(list(LIMITS))
         value = self._value()
-        lock = kv.lock(
-            name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0))
+        lock = kv.semaphore(
+            name, LIMITS[name], ttl=TTL_S, value=value, wait_timeout=rng.choice((None, None, 0, 1.0))
         )
         self._leases[value] = lock, current_group()
         is_contended = (
@@ -157,7 +157,12 @@ class Holders:
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":
-                    await kv.txn().if_(lock.is_owner()).then(Put(self._fenced_key, str(lock.fencing_token))).commit()
+                    await (
+                        kv.txn()
+                        .if_(lock.is_owner())
+                        .then(Put(self._fenced_key, str(lock.fencing_token)))
+                        .commit()
+                    )
                     if rng.random() < 0.3 and len(line := await kv.lock_queue(name, limit=3)) > 1:
                         await kv.txn().if_(Key(line[0].key).exists()).then(Delete(line[1].key)).commit()
             finally:

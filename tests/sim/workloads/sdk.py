@@ -22,6 +22,7 @@ from tests.sim.serializability import Seen, Transaction
 from tests.sim.transactions import TransactionWorkload
 from tests.sim.workload import SESSION_KEYS, TIMEOUTS_S, Session, Workload
 from tests.sim.world import World
+from tests.support.values import bytes_of
 
 from .txn import Bank, Counters, Invariant, Transfer
 
@@ -107,7 +108,7 @@ class SdkWorkload:
         """The cluster is well: whatever the SDK has seen, it must find its way. Its client ends with that."""
         started = self.world.loop.time()
         last = ""
-        router = client.kv._router
+        router = client.kv._context.router
         nodes = self.world.config.cluster.members.items()
         alive = [
             address
@@ -280,7 +281,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         """Both counters, by one more."""
 
         async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes]:
-            first, *others = [_number(await t.get(key)) for key in counters.keys]
+            first, *others = [_number(bytes_of(await t.get(key))) for key in counters.keys]
             del others  # They are compared when it commits.
             return {key: self.value(first + 1) for key in counters.keys}
 
@@ -292,8 +293,8 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         amounts: list[int] = []
 
         async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes] | None:
-            has = _number(await t.get(giver))
-            taken = _number(await t.get(taker))
+            has = _number(bytes_of(await t.get(giver)))
+            taken = _number(bytes_of(await t.get(taker)))
             if has <= 0:
                 return None
             amounts.append(self.rng.randint(1, has))

@@ -127,7 +127,9 @@ class Consumer:
                 )
             )
             rest = [
-                one for one in between(self._world, shard, at, (change.revision, math.inf)) if self._wants(one)
+                one
+                for one in between(self._world, shard, at, (change.revision, math.inf))
+                if self._wants(one)
             ]
             self._demand(change.txn_continues == bool(rest), "an entry's events come together", change)
         self._demand(
@@ -228,7 +230,7 @@ class Watchers:
         await client.reconnect(addresses)
         if client.rng.random() < 0.5:
             anywhere = dict.fromkeys(client.rng.sample(addresses, len(addresses)), False)
-            client.kv._streams.feeds._nodes_of = lambda shard: anywhere
+            client.kv._context.streams.multiplexer._nodes_of = lambda shard: anywhere
 
     async def _watch(self, client: SdkClient) -> None:
         consumer = Consumer(self._world, client)
@@ -240,7 +242,7 @@ class Watchers:
                 consumer = Consumer(self._world, client)
                 token = b""
             try:
-                watch = await client.kv.watch(**consumer.options, resume=token).open()
+                watch = await client.kv.watch(**consumer.options, resume_token=token).open()
             except KvError as error:
                 client.translated(error, consumer.options)
                 continue
@@ -260,14 +262,22 @@ class Watchers:
             or consumer.syncing
             or any(at < (self._goal.get(s, 0), math.inf) for s, at in consumer.at.items())
         ):
-            change = await watch.next(timeout=0.3)
+            change = await watch.next(wait_timeout=0.3)
             consumer.on_step(change, watch.resume_token)
             if self._goal is not None:
                 continue
-            if isinstance(change, Change) and change.revision and change.kind == "put" and rng.random() < 0.02:
+            if (
+                isinstance(change, Change)
+                and change.revision
+                and change.kind == "put"
+                and rng.random() < 0.02
+            ):
                 await self._read_behind(client, change, watch.resume_token)
             if loop.now > until or (
-                isinstance(change, Change) and change.txn_continues and until < math.inf and rng.random() < 0.1
+                isinstance(change, Change)
+                and change.txn_continues
+                and until < math.inf
+                and rng.random() < 0.1
             ):
                 return False
             if rng.random() < naps:
@@ -299,7 +309,7 @@ class Watchers:
         """Each shard of it is the state at one entry. True: at the last."""
         world = self._world
         is_done = self._goal is not None
-        for shard, feed in mirror._feeds.items():
+        for shard, feed in mirror._shard_watches.items():
             (at,) = kv_pb2.SessionToken.FromString(feed.token).positions
             index = at.synced if at.HasField("synced") else at.revision - bool(at.ordinal)
             due = {

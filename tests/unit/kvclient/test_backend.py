@@ -11,6 +11,7 @@ import pytest
 from kvclient._backend import async_ as backend
 from kvclient._backend import sync
 from kvclient._requests import txn_call
+from kvclient._txn_encoding import encode_operation
 from kvclient.errors import InvalidArgument
 from kvclient.expressions import Put
 from tests.support.virtual_time import in_virtual_time
@@ -80,6 +81,6 @@ def test_run_body_of_threads_refuses_an_async_function() -> None:
 
 def test_txn_call_larger_than_a_request_is_refused_before_it_is_sent() -> None:
     """Definitely nothing happens, and the error says how much may be sent at once."""
-    operations = [Put(f"k{number}", bytes(1024 * 1024)).encoded() for number in range(5)]
+    operations = [encode_operation(Put(f"k{number}", bytes(1024 * 1024))) for number in range(5)]
     with pytest.raises(InvalidArgument, match="at most 4194304"):
         txn_call([], operations, [])

@@ -9,6 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import Compare, Delete, Get, Key, Put, Range, errors
+from kvclient._txn_encoding import encode_compare, encode_operation
 
 
 @pytest.mark.parametrize(
@@ -46,8 +47,8 @@ from kvclient import Compare, Delete, Get, Key, Put, Range, errors
 )
 def test_compare_each_expression_encodes_what_it_says(compare: Compare, encoded: kv_pb2.Compare) -> None:
     """Key, operator, and operand of the right kind, 0 and empty ones too."""
-    assert compare.encoded() == encoded
-    assert compare.encoded().WhichOneof("operand") is not None
+    assert encode_compare(compare) == encoded
+    assert encode_compare(compare).WhichOneof("operand") is not None
 
 
 @pytest.mark.parametrize(
@@ -86,12 +87,12 @@ def test_expression_misuse_is_an_invalid_argument_at_once(misuse: Callable[[], A
 def test_operations_encode_only_what_the_transaction_does_not_decide() -> None:
     """No consistency, revision or acks in them; text is UTF-8; the same operation encodes the same again."""
     put = Put("k", "\u00fc")
-    assert put.encoded() == kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"\xc3\xbc"))
+    assert encode_operation(put) == kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"\xc3\xbc"))
     assert put == Put(b"k", b"\xc3\xbc")
-    assert Get("k").encoded() == kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=b"k"))
-    assert Delete("k").encoded() == kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=b"k"))
+    assert encode_operation(Get("k")) == kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=b"k"))
+    assert encode_operation(Delete("k")) == kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=b"k"))
     ranged = Range(prefix="p", limit=3, keys_only=True)
-    assert ranged.encoded() == kv_pb2.BatchOperation(
+    assert encode_operation(ranged) == kv_pb2.BatchOperation(
         range=kv_pb2.RangeRequest(prefix=b"p", limit=3, keys_only=True)
     )
     assert Range(prefix="").prefix == b""

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
+from kvclient._txn_encoding import encode_compare, encode_operation
 from kvclient.expressions import Delete, Get, Key, Operation, Put, Range
 from kvcommon.hashing import anchor_key, hashed_part, shard_of
 
@@ -76,9 +77,9 @@ def test_anchor_key_each_shape_of_transaction_has_the_first_key_that_matters(
 ) -> None:
     """Writes before comparisons before reads before ranges; `then` before `else`."""
     request = kv_pb2.TxnRequest(
-        compare=[Key(key).exists().encoded() for key in compared],
-        then=[operation.encoded() for operation in then],
-        otherwise=[operation.encoded() for operation in otherwise],
+        compare=[encode_compare(Key(key).exists()) for key in compared],
+        then=[encode_operation(operation) for operation in then],
+        otherwise=[encode_operation(operation) for operation in otherwise],
     )
     assert anchor_key(request) == anchor
 

@@ -28,7 +28,7 @@ def ticket(size_bytes: int = 10) -> QueuedCall:
 
 def test_lane_slot_free_first_goes_out_alone_then_the_rest_together() -> None:
     """Two slots: two operations leave at once, the next ones wait and leave as one batch when a slot frees."""
-    lane = Batcher(pipeline=2)
+    lane = Batcher(max_inflight=2)
     tickets = [ticket() for _ in range(5)]
     assert [lane.offer([one]) for one in tickets] == [[[tickets[0]]], [[tickets[1]]], [], [], []]
     assert (lane.in_flight, lane.queued) == (2, 3)
@@ -42,12 +42,12 @@ def test_lane_slot_free_first_goes_out_alone_then_the_rest_together() -> None:
 def test_lane_many_offered_at_once_leave_together() -> None:
     """An explicit batch does not trickle out one by one."""
     tickets = [ticket() for _ in range(10)]
-    assert Batcher(pipeline=2).offer(tickets) == [tickets]
+    assert Batcher(max_inflight=2).offer(tickets) == [tickets]
 
 
 def test_lane_withdrawn_before_it_is_sent_never_leaves() -> None:
     """Who gives up while waiting takes nobody along; who was sent cannot be withdrawn."""
-    lane = Batcher(pipeline=1)
+    lane = Batcher(max_inflight=1)
     first = ticket()
     second = ticket()
     third = ticket()
@@ -62,7 +62,7 @@ def test_lane_withdrawn_before_it_is_sent_never_leaves() -> None:
 
 def test_lane_large_values_were_read_asks_for_fewer_at_a_time() -> None:
     """The expected answers of a batch stay near the bound, also when values turn out large; small ones restore it slowly."""
-    lane = Batcher(pipeline=1)
+    lane = Batcher(max_inflight=1)
     lane.on_value(1024 * 1024)
     reads = [QueuedCall(get_call("k", Consistency.STRONG, None)) for _ in range(100)]
     assert [len(batch) for batch in lane.offer(reads)] == [3]
@@ -73,7 +73,7 @@ def test_lane_large_values_were_read_asks_for_fewer_at_a_time() -> None:
 
 def test_lane_caller_interrupted_anywhere_costs_no_slot() -> None:
     """A signal handler may raise between any two steps: what was half taken in is withdrawn, what never came back reclaimed."""
-    lane = Batcher(pipeline=1)
+    lane = Batcher(max_inflight=1)
     lost = ticket()
     next_one = ticket()
     lost.call.attempt_deadline = 5.0

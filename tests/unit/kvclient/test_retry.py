@@ -7,8 +7,8 @@ import random
 import pytest
 
 from kvclient import errors
-from kvclient._retry import attempt_share, final_error, may_retry, backoff_after
-from kvclient._status import CONNECT_FAILED, CONNECTION_LOST, unknown
+from kvclient._retry import attempt_share, backoff_after, final_error, may_retry
+from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, unknown
 
 LOST = errors.Unavailable("gone", reason=CONNECTION_LOST)
 

@@ -10,9 +10,9 @@ from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient import errors
 from kvclient._requests import get_call, put_call
 from kvclient._routing import Router
-from kvclient._status import CONNECTION_LOST, unknown
 from kvclient.types import Consistency
 from kvcommon.hashing import KEY_HASH
+from kvcommon.status import CONNECTION_LOST, unknown
 from tests.support.fake_cluster import Unadventurous
 
 STRONG = get_call("k", Consistency.STRONG, None)

@@ -7,7 +7,7 @@ import pytest
 
 from kvclient import errors
 from kvclient._discovery import STAGGER_S, SeedDiscovery
-from kvclient._status import CONNECT_FAILED
+from kvcommon.status import CONNECT_FAILED
 
 
 def refused() -> errors.Unavailable:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import Consistency, WriteState, ReplicaRole, SupersededReason, TxnResult
+from kvclient import Consistency, ReplicaRole, SupersededReason, TxnResult, WriteState
 from kvclient.types import write_status_from
 
 
@@ -22,8 +22,8 @@ def test_enumeration_members_print_their_names(
 
 def test_txn_result_as_a_truth_value_is_whether_it_succeeded() -> None:
     """`if await kv.txn()….run():` means what it says."""
-    assert TxnResult(True, (), "", ())
-    assert not TxnResult(False, (), "", ())
+    assert TxnResult(succeeded=True, results=(), transaction_id="", served=())
+    assert not TxnResult(succeeded=False, results=(), transaction_id="", served=())
 
 
 def test_operation_result_is_false_if_the_write_was_superseded_or_is_unknown() -> None:

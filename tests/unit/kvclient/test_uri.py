@@ -15,7 +15,7 @@ from kvclient.uri import ClusterUri, parse_uri
     [
         ("kv://a:1", ClusterUri(("a:1",))),
         ("kv://a:1, b:2/", ClusterUri(("a:1", "b:2"))),
-        ("kv://[::1]:7401?timeout=0.5&pipeline=8", ClusterUri(("[::1]:7401",), 0.5, 8)),
+        ("kv://[::1]:7401?timeout=0.5&max_inflight=8", ClusterUri(("[::1]:7401",), 0.5, 8)),
         ("kv://a:1?transport=kvwire", ClusterUri(("a:1",), transport="kvwire")),
         ("kv://a:1?transport=grpcio", ClusterUri(("a:1",), transport="grpcio")),
     ],
@@ -53,7 +53,7 @@ def test_parse_uri_without_its_scheme_says_the_whole_address() -> None:
         (None, "uri"),
         (b"kv://a:1", "uri"),
         (["kv://a:1", "kv://b:1"], "uri"),
-        ("kv://a:1?pipeline=0", "pipeline"),
+        ("kv://a:1?max_inflight=0", "max_inflight"),
         ("kv://a:1?transport=pigeon", "transport"),
         ("kv://a:1?transport=", "transport"),
         ("kv://a:1?time_out=3", "time_out"),

@@ -12,15 +12,16 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2
 from kvclient._concurrency_limit import (
     BACKING_OFF_MAX,
-    RECLAIM_S,
     LIMIT_INITIAL,
     LIMIT_MAX,
     LIMIT_MIN,
+    RECLAIM_S,
     AdaptiveLimit,
     Permit,
 )
-from kvclient._requests import reserved_get_call, put_call, txn_call
+from kvclient._requests import put_call, reserved_get_call, txn_call
 from kvclient._retry import attempt_share
+from kvclient._txn_encoding import encode_operation
 from kvclient.expressions import Put
 from kvclient.types import Consistency
 
@@ -73,7 +74,7 @@ def test_window_what_a_transaction_goes_on_with_comes_first_and_its_line_is_no_l
     window, filling = full_window()
     turns = [kv_pb2.Turn(transaction=bytes(16), wait=wait) for wait in (True, False)]
     in_line, first = (Permit([reserved_get_call(b"k", each)], math.inf) for each in turns)
-    commit = Permit([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf)
+    commit = Permit([txn_call([], [encode_operation(Put("k", "1"))], [], bytes(16))], math.inf)
     other = turn()
     for one in (other, first, commit):
         assert enter(window, one, 1.0) == []

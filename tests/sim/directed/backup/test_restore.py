@@ -68,13 +68,13 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
                 ):
                     with pytest.raises(errors.SessionInvalid):
                         await attempt
-            async with kv.watch(prefix="key/", resume=watch_token) as watch:
+            async with kv.watch(prefix="key/", resume_token=watch_token) as watch:
                 told = [await watch.next(5) for _ in range(len(KEYS) + new_shards)]
             assert sorted(one.key.decode() for one in told if isinstance(one, Change)) == sorted(KEYS)
             assert sorted(one.shard for one in told if isinstance(one, Resync)) == list(range(new_shards))
             for key in KEYS:
                 with pytest.raises(errors.Compacted):
-                    await kv.watch(key, resume=watch_token, resync=False).open()
+                    await kv.watch(key, resume_token=watch_token, resync=False).open()
 
     in_restored_cluster(backup, after, shards=new_shards)
 
@@ -117,9 +117,9 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
                 None,
                 *(lease for chunk in backup.chunks for lease in chunk.leases),
             }
-            assert not await kv.lock("nightly").acquire(timeout=1)
+            assert not await kv.lock("nightly").acquire(wait_timeout=1)
             await kv.revoke_lease(ticket.lease)
-            async with kv.lock("nightly", timeout=1) as lock:
+            async with kv.lock("nightly", wait_timeout=1) as lock:
                 assert lock.fencing_token > ticket.revision
             await asyncio.sleep(20)
             assert await kv.count(prefix="key/") == len(KEYS)

@@ -142,7 +142,7 @@ async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedClus
     await cluster.stub("n3").Put(kv_pb2.PutRequest(key_text="k", value_text="forwarded", keep_ttl=True))
     await asyncio.sleep(0.3)
     assert stored() == before == [before[0]] * 3
-    async with kv.watch("k", only="delete") as ends:
+    async with kv.watch("k", kinds="delete") as ends:
         assert (await ends.next()).cause == "expired"
 
 

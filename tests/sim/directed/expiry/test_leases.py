@@ -106,7 +106,7 @@ async def test_renewals_of_many_are_few_entries_and_pass_full_queues(
     await asyncio.gather(*(lease.id_for("k") for lease in leases))
     monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 0)
     cluster.node("n1").kv.overload.under_way = 1 << 30
-    monkeypatch.setattr(kv._admissions, "take", lambda _: cluster.loop.create_future())
+    monkeypatch.setattr(kv._context.executor.limiter, "acquire", lambda _: cluster.loop.create_future())
     before = cluster.node("n1").replicas[0].applied
     await asyncio.sleep(20)
     assert not any(lease.lost for lease in leases)

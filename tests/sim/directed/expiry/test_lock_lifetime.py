@@ -29,7 +29,7 @@ async def test_lock_outlives_the_task_that_entered_it(cluster: SimulatedCluster,
     """Frameworks enter a context manager in one task and run its body in another."""
     async with contextlib.AsyncExitStack() as stack:
         lock = await asyncio.create_task(stack.enter_async_context(kv.lock("job", ttl=5)))
-        assert not await kv.lock("job").acquire(timeout=12)
+        assert not await kv.lock("job").acquire(wait_timeout=12)
         assert lock.owned()
     assert not await lock.locked()
 
@@ -58,8 +58,8 @@ async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluste
     assert (await other.locked(), other.owned(), lock.owned()) == (True, False, True)
     assert [
         await other.acquire(blocking=False),
-        await other.acquire(timeout=1),
-        await lock.acquire(timeout=1),
+        await other.acquire(wait_timeout=1),
+        await lock.acquire(wait_timeout=1),
     ] == [False] * 3
     with pytest.raises(errors.InvalidArgument, match="does not hold it"):
         await other.release()
@@ -170,7 +170,7 @@ async def test_closing_a_client_releases_its_locks_and_leases(
     """Only a lock with a delay is left to expire."""
     other = await cluster.client("other")
     lock = other.lock("job", ttl=60)
-    delayed = other.lock("delayed", ttl=60, delay=1)
+    delayed = other.lock("delayed", ttl=60, lock_delay=1)
     await asyncio.gather(lock.acquire(), delayed.acquire(), other.put("k", "v", lease=other.lease(60)))
     await other.close()
     assert [item.key[:15] async for item in kv.range()] == [b"lock/{delayed}/"]
@@ -200,7 +200,7 @@ async def test_release_inside_a_cancelled_scope_still_happens(
         await asyncio.sleep(0.2)
         assert (scope.cancelled_caught, await kv.count()) == (True, 1)
         if role == "client":
-            assert not other._renewals.pool.connections
+            assert not other._context.keepalive.pool.connections
 
 
 @pytest.mark.slow
@@ -280,7 +280,7 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(
     first = kv.lock("job", ttl=60)
     standby = kv.lock("job", ttl=5)
     await first.acquire()
-    execute = kv._execute_at_once
+    execute = kv._context.execute_unqueued
     unblocked = asyncio.Event()
 
     async def lose_responses(call: Call, *arguments: Any) -> Any:
@@ -289,7 +289,7 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(
             raise errors.Unavailable("the response is lost")
         return response
 
-    kv._execute_at_once = lose_responses  # type: ignore[method-assign]
+    kv._context.execute_unqueued = lose_responses  # type: ignore[method-assign]
     waiting = asyncio.create_task(standby.acquire())
     await asyncio.sleep(8)
     await first.release()
@@ -317,7 +317,7 @@ async def test_barrier_counts_a_party_once_across_an_outage(
         cluster.network.heal()
     await asyncio.sleep(10)
     assert not any(party.done() for party in parties)
-    await asyncio.gather(*parties, kv.barrier("phase", 3, timeout=1))
+    await asyncio.gather(*parties, kv.barrier("phase", 3, wait_timeout=1))
 
 
 @on_simulated_cluster(nodes=1)
@@ -325,18 +325,18 @@ async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The party removes that ticket before it joins again. It would otherwise open a barrier for two by itself."""
-    execute = kv._execute_by
+    execute = kv._context.executor.execute
 
     async def lose_first_txn(call: Call, until: float) -> Any:
         response = await execute(call, until)
         if call.method.name == "Txn":
-            del kv._execute_by
+            del kv._context.executor.execute
             raise errors.OutcomeUnknown("the response is lost")
         return response
 
-    kv._execute_by = lose_first_txn  # type: ignore[method-assign]
+    kv._context.executor.execute = lose_first_txn  # type: ignore[method-assign]
     with pytest.raises(LockTimeout, match="fewer than 2"):
-        await kv.barrier("phase", 2, timeout=3)
+        await kv.barrier("phase", 2, wait_timeout=3)
 
 
 @on_simulated_cluster(nodes=1)
@@ -366,7 +366,7 @@ async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedClust
         await kv.lock("job").acquire(blocking=False)
     began = cluster.loop.now
     with pytest.raises(LockTimeout, match="the cluster did not answer"):
-        await kv.lock("job", timeout=2).__aenter__()
+        await kv.lock("job", wait_timeout=2).__aenter__()
     assert 2 <= cluster.loop.now - began < 3.1
 
 
@@ -377,10 +377,10 @@ async def test_tries_never_join_the_queue(
     cluster: SimulatedCluster, kv: AsyncClient, timeout: float, limit: int
 ) -> None:
     """Of many at once `limit` succeed, and only they have written a ticket."""
-    async with kv.watch(prefix="lock/{job}/", only="put") as tickets:
+    async with kv.watch(prefix="lock/{job}/", kinds="put") as tickets:
         for _ in range(3):
-            locks = [kv.lock("job", limit=limit) for _ in range(20)]
-            won = await asyncio.gather(*(lock.acquire(timeout=timeout) for lock in locks))
+            locks = [kv.semaphore("job", limit) for _ in range(20)]
+            won = await asyncio.gather(*(lock.acquire(wait_timeout=timeout) for lock in locks))
             assert sum(won) == limit
             for lock in filter(lambda lock: lock.owned(), locks):
                 assert (await tickets.next(1)) is not None
@@ -397,9 +397,9 @@ async def test_renewal_that_hangs_is_repeated_on_a_new_connection(
     """The application's connections are other ones, and stay."""
     async with kv.lock("job", ttl=5):
         await asyncio.sleep(2)
-        (hanging,) = kv._renewals.pool.connections.values()
-        callers = list(kv._pool.connections.values())
+        (hanging,) = kv._context.keepalive.pool.connections.values()
+        callers = list(kv._context.executor.pool.connections.values())
         assert hanging not in callers
         hanging.run = lambda call: asyncio.sleep(15)  # type: ignore[method-assign]
         await asyncio.sleep(20)
-        assert list(kv._pool.connections.values()) == callers
+        assert list(kv._context.executor.pool.connections.values()) == callers

@@ -31,7 +31,7 @@ async def test_line_is_served_in_order_and_a_release_wakes_few(
 
     async def work(number: int) -> None:
         nonlocal most
-        async with kv.lock("job", limit=limit) as lock:
+        async with kv.semaphore("job", limit) as lock:
             tokens.append(lock.fencing_token)
             inside.add(number)
             most = max(most, len(inside))
@@ -57,7 +57,7 @@ async def test_holder_that_is_cut_off_is_cancelled_before_its_ticket_goes(
 @on_simulated_cluster()
 async def test_holder_that_only_wants_to_be_told_goes_on(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """`check` raises, the block does not."""
-    async with kv.lock("job", ttl=5, on_loss="tell") as lock:
+    async with kv.lock("job", ttl=5, on_loss="notify") as lock:
         cluster.network.isolate("c")
         assert (await lock.lost.wait(4), await lock.lost.wait(1), lock.ttl_remaining) == (False, True, 0)
         with pytest.raises(LockLost):
@@ -106,7 +106,7 @@ async def test_waiter_outlasts_a_cluster_that_is_away(cluster: SimulatedCluster,
     """For as long as its lease does; and a lock whose name begins alike is another one."""
 
     async def wait() -> None:
-        async with kv.lock("job/1", timeout=0, ttl=60), kv.lock("job", ttl=60):
+        async with kv.lock("job/1", wait_timeout=0, ttl=60), kv.lock("job", ttl=60):
             pass
 
     async with kv.lock("job", ttl=60):
@@ -123,7 +123,7 @@ async def test_waiter_outlasts_a_cluster_that_is_away(cluster: SimulatedCluster,
 @on_simulated_cluster()
 async def test_election_is_seen_leader_by_leader(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Candidates that only wait are not."""
-    leaders = kv.leaders("job")
+    leaders = kv.election("job").observe()
     assert await anext(leaders) is None
     first = asyncio.create_task(hold(kv, 1, value="ada"))
     assert (await anext(leaders)).text == "ada"
@@ -149,7 +149,7 @@ async def test_barrier_lets_whole_parties_pass_round_after_round(
     await asyncio.gather(*map(party, (0, 0, 0.3)))
     assert rounds == sorted(rounds)
     ends = await asyncio.gather(
-        *(kv.barrier("step", 3, timeout=40) for _ in range(7)), return_exceptions=True
+        *(kv.barrier("step", 3, wait_timeout=40) for _ in range(7)), return_exceptions=True
     )
     assert [type(end) for end in ends if end] == [LockTimeout]
 
@@ -173,7 +173,7 @@ async def test_barrier_counts_nobody_twice_whose_ticket_lingers(
 ) -> None:
     """Who opened it had a shorter lease."""
     await kv.put("barrier/{b}/~", "of one that has died", ttl=60)
-    await kv.barrier("b", 2, ttl=5, timeout=1)
+    await kv.barrier("b", 2, ttl=5, wait_timeout=1)
     await asyncio.sleep(12)
     with pytest.raises(LockTimeout):
-        await kv.barrier("b", 2, ttl=5, timeout=1)
+        await kv.barrier("b", 2, ttl=5, wait_timeout=1)

@@ -20,6 +20,7 @@ from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import remove
+from tests.support.values import bytes_of
 
 MIB = 1 << 20
 SMALL = 5 * MIB
@@ -133,7 +134,7 @@ async def test_full_store_keeps_transactions_locks_and_elections_working(
 
     async def take(txn: AsyncOptimisticTransaction) -> None:
         for key in keys[:8]:
-            assert await txn.get(key) == VALUE
+            assert bytes_of(await txn.get(key)) == VALUE
             txn.delete(key)
 
     await kv.run_in_transaction(take)

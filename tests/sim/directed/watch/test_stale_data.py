@@ -104,7 +104,7 @@ async def test_mirror_that_has_ended_raises_from_every_accessor(
     mirror = await kv.mirror("flag/").open()
     await asyncio.sleep(0.1)
     if end == "task was cancelled":
-        kv._streams._stepping.task.cancel()
+        kv._context.streams._task.task.cancel()
         await asyncio.sleep(0.1)
     else:
         await (mirror if end.startswith("mirror") else kv).close()

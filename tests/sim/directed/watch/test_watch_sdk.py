@@ -17,7 +17,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 async def told(watch: AsyncWatch, quiet_s: float = 1.0) -> list[Any]:
     """All that comes, until nothing does for a while."""
     changes = []
-    while (change := await watch.next(timeout=quiet_s)) is not None:
+    while (change := await watch.next(wait_timeout=quiet_s)) is not None:
         changes.append(change)
     return changes
 
@@ -68,7 +68,7 @@ async def test_watch_with_options_gets_kinds_and_values_as_asked(
 ) -> None:
     """Watches of the same key share nothing that they do not both want."""
     async with (
-        kv.watch("k", only="delete", previous=True) as deletions,
+        kv.watch("k", kinds="delete", with_previous=True) as deletions,
         kv.watch("k", keys_only=True) as keys,
     ):
         await kv.put("k", "v")
@@ -99,7 +99,7 @@ async def test_watch_whose_history_one_replica_has_goes_on_there(
     """Rows are the last resort."""
     token = await missed(cluster, kv)
     forget(cluster, "n1", "n2")
-    async with kv.watch(prefix="", resume=token) as watch:
+    async with kv.watch(prefix="", resume_token=token) as watch:
         assert [(one.kind, one.node) for one in await told(watch)] == [("put", "n3"), ("delete", "n3")]
 
 
@@ -111,8 +111,8 @@ async def test_watch_whose_history_nobody_has_gets_what_is_different(
     token = await missed(cluster, kv)
     forget(cluster, "n1", "n2", "n3")
     with pytest.raises(errors.Compacted):
-        await kv.watch(prefix="", resume=token, resync=False).open()
-    async with kv.watch(prefix="", resume=token) as watch:
+        await kv.watch(prefix="", resume_token=token, resync=False).open()
+    async with kv.watch(prefix="", resume_token=token) as watch:
         put, resync = await told(watch)
     assert (put.key, put.cause) == (b"changed", "snapshot")
     assert [key for key in ("same", "changed", "gone") if resync.is_gone(key)] == ["gone"]
@@ -129,7 +129,7 @@ async def test_watch_that_is_not_read_holds_up_no_other(
     async with kv.watch("k") as slow, kv.watch("k") as quick:
         for number in range(100):
             await kv.put("k", str(number))
-            assert (await quick.next(timeout=1)).text == str(number)
+            assert (await quick.next(wait_timeout=1)).text == str(number)
         await asyncio.sleep(10)
         assert len(slow._unread) <= 8
         assert [change.text for change in await told(slow)] == [str(number) for number in range(100)]
@@ -181,7 +181,7 @@ async def test_mirror_without_a_cluster_is_there_and_says_how_stale(
             await kv.mirror("f/").open()
         await cluster.start()
         await kv.delete("f/a", timeout=30)
-        await flags.wait_for(lambda: "f/a" not in flags, timeout=10)
+        await flags.wait_for(lambda: "f/a" not in flags, wait_timeout=10)
         await cluster.until(lambda: flags.stale_for < 2, within=10)
 
 
@@ -229,7 +229,7 @@ async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(
     async with kv.watch(prefix="") as watch:
         token = kv_pb2.SessionToken.FromString(watch.resume_token)
     token.positions[2].revision += 1_000
-    watch = kv.watch(prefix="", resume=token.SerializeToString(), resync=False)
+    watch = kv.watch(prefix="", resume_token=token.SerializeToString(), resync=False)
     with pytest.raises(errors.Compacted):
         await watch.open()
     assert watch.resume_token == token.SerializeToString()
@@ -245,4 +245,4 @@ async def test_watch_with_resync_that_opens_too_slowly_is_not_told_compacted(
     forget(cluster, reachable)
     cluster.network.partition(["c"], [name for name in cluster.nodes if name != reachable])
     with pytest.raises(errors.DeadlineExceeded):
-        await kv.watch(prefix="", resume=token, timeout=0.3).open()
+        await kv.watch(prefix="", resume_token=token, timeout=0.3).open()

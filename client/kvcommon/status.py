@@ -1,14 +1,13 @@
-"""What a failed call means: gRPC status and `OperationError` to `KvError`.
-
-Owns the classification, and with it the answer to "may it have happened?". Never sends, never retries.
+"""Translates gRPC statuses and batch errors into `KvError`, and decides whether a failure is definite.
 
 Invariants:
-- Without proof a failed write is an `OutcomeUnknown`. Proof is a reason that the server calls definite, a code that servers
-  send only before they look at the request, or gRPC's word that no connection could be made.
-- That word is trusted only if gRPC made the status itself. "failed to connect to all addresses" is what gRPC's pick_first
-  policy says, and kvwire after it, when it fails a call that it never gave to a connection (gRPC's connectivity semantics:
-  fail-fast calls fail in TRANSIENT_FAILURE). A node that forwards could repeat those words about *its* peer after it sent
-  something, so: no trailing metadata (a node attaches details), the policy's whole wording, and our node's own port in it.
+- A failed write is an `OutcomeUnknown` unless there is proof that it had no effect. Proof is a reason that
+  the server defines as definite, a code that servers send only before they process a request, or gRPC's
+  report that it could not connect.
+- That report is trusted only if the local gRPC library made it. Its pick_first policy, and likewise kvwire,
+  reports "failed to connect to all addresses" for a call that never reached a connection. A forwarding node
+  could repeat that text about its own peer after it has sent something. So the status must have no trailing
+  metadata, the policy's full wording, and the port of the node that was called.
 """
 
 from __future__ import annotations
@@ -22,19 +21,19 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
 
 from kvapi.v1 import kv_pb2
-from kvclient import errors
-from kvclient._auth_channel import credentials_of
-from kvclient.errors import TLS_ADVICE, KvError, OutcomeUnknown
+from kvcommon import errors
+from kvcommon.auth_channel import credentials_of
 from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.errors import TLS_ADVICE, KvError, OutcomeUnknown
 from kvcommon.tls_errors import explain_tls_failure
 
 DOMAIN = "kvnode"
 DETAILS_KEY = "grpc-status-details-bin"
 
 CONNECT_FAILED = "CONNECT_FAILED"
-"""No connection could be made; nothing was sent."""
+"""The reason for an RPC that was not sent, because no connection could be made."""
 CONNECTION_LOST = "CONNECTION_LOST"
-"""The connection broke while the call was under way."""
+"""The reason for an RPC whose connection broke while it was in flight."""
 
 _BY_REASON: dict[str, type[KvError]] = {
     error.default_reason: error
@@ -65,9 +64,9 @@ _BY_REASON: dict[str, type[KvError]] = {
     "CHANGE_REFUSED": KvError,
     "OLD_COPY": errors.WrongCluster,
 }
-"""The last two are said to those who change the cluster's members, and to members: no class of their own is worth it here."""
+"""The last two reasons concern only membership changes and peers, so they have no classes of their own."""
 _DEFINITE_REASONS = frozenset(_BY_REASON)
-"""All that the server has a name for, save INTERNAL and OUTCOME_UNKNOWN, it decides before proposing or at apply."""
+"""Servers decide every reason except INTERNAL and OUTCOME_UNKNOWN before proposing or when applying."""
 
 _BY_CODE: dict[grpc.StatusCode, type[KvError]] = {
     grpc.StatusCode.UNAVAILABLE: errors.Unavailable,
@@ -90,9 +89,9 @@ _DEFINITE_CODES = frozenset(
 )
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
-_WORDS: dict[grpc.StatusCode, str] = {
+_DESCRIPTIONS: dict[grpc.StatusCode, str] = {
     grpc.StatusCode.UNAVAILABLE: "the connection broke",
-    grpc.StatusCode.DEADLINE_EXCEEDED: "no answer in time",
+    grpc.StatusCode.DEADLINE_EXCEEDED: "no response before the deadline",
     grpc.StatusCode.UNIMPLEMENTED: "the server does not know this operation",
     grpc.StatusCode.CANCELLED: "the call was cancelled",
 }
@@ -104,20 +103,23 @@ _NEVER_CONNECTED = re.compile(
 
 
 _HUNG_UP = re.compile(r"Failed parsing HTTP/2|Socket closed|[Cc]onnection reset")
-"""gRPC's words where a connection was taken and no HTTP/2 began: a web server, TLS, the port of a node's metrics."""
-_MAY_EXPECT_TLS = "check the address; if the node requires TLS, give credentials as ?credentials=DIR or in KVCLIENT_CREDENTIALS"
+"""gRPC's messages for a port that accepts connections but does not speak plaintext HTTP/2."""
+_MAY_EXPECT_TLS = (
+    "check the address; if the node requires TLS, give credentials as ?credentials=DIR or in "
+    "KVCLIENT_CREDENTIALS"
+)
 
 
 class Failure(NamedTuple):
-    """A failed call or operation, before it is known whether it was a write."""
+    """The decoded status of a failed RPC or batch item, independent of whether it was a write."""
 
     code: grpc.StatusCode
     message: str
     reason: str
-    """Empty: the server gave none, or it was not the server who answered."""
+    """The machine-readable reason. It is empty if the server gave none or did not respond."""
     metadata: dict[str, str]
     retry_after: float | None
-    """Seconds."""
+    """The seconds that the server asks the client to wait before a retry."""
 
 
 def failure_of_call(
@@ -127,9 +129,9 @@ def failure_of_call(
     node: str,
     credentials: Credentials = PLAIN,
 ) -> Failure:
-    """Return the failure of an RPC to `node` ("host:port"). Details that cannot be decoded count as none.
+    """Decode the status of an RPC to `node`, which is "host:port". Ignore details that cannot be decoded.
 
-    `credentials` are those of the channel. They help to explain a failure of TLS.
+    `credentials` are those of the channel. They help to explain a TLS failure.
     """
     trailing = list(trailing)
     for name, value in trailing:
@@ -145,35 +147,35 @@ def failure_of_call(
             )
         if not credentials.ca_certs and _HUNG_UP.search(message):
             return Failure(
-                code, _in_words(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None
+                code, _describe(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None
             )
-    return Failure(code, _in_words(code, reason, message), reason, {}, None)
+    return Failure(code, _describe(code, reason, message), reason, {}, None)
 
 
 def failure_of_rpc_error(caught: Any, node: str, channel: Any) -> Failure:
-    """Return the failure that a `grpc.RpcError` means. `channel` carried the call to `node`."""
+    """Decode a `grpc.RpcError` from an RPC to `node` on `channel`."""
     trailing = caught.trailing_metadata() or ()
     return failure_of_call(caught.code(), caught.details() or "", trailing, node, credentials_of(channel))
 
 
 def never_connected(message: str, node: str) -> bool:
-    """Whether gRPC says that no connection to `node` could be made, so that the call was not sent to anyone."""
+    """Return True if gRPC reports that it could not connect to `node`, so that nothing was sent."""
     found = _NEVER_CONNECTED.match(message)
     if found is not None:
         return found.group(1) == node.rpartition(":")[2]
-    # (The words of grpcio, and of newer ones, for a name that has no address.)
+    # Older and newer versions of grpcio report a failed name resolution in these two ways.
     return message.startswith((f"DNS resolution failed for {node}", f"errors resolving {node}:"))
 
 
 def failure_of_operation(error: kv_pb2.OperationError) -> Failure:
-    """What one failed operation of a batch says."""
+    """Decode the error of one operation of a batch."""
     retry_after = error.retry_after_ms / 1e3 if error.HasField("retry_after_ms") else None
     code = _CODES.get(error.code, grpc.StatusCode.UNKNOWN)
     return Failure(code, error.message, error.reason, dict(error.metadata), retry_after)
 
 
 def error_from(failure: Failure, *, is_write: bool, key: bytes | None, node: str | None) -> KvError:
-    """The exception for an operation that failed so. For reads everything is definite: they change nothing."""
+    """Return the exception for a failure. A failed read is always definite, because it changes nothing."""
     kind = _BY_REASON.get(failure.reason)
     definite = failure.reason in _DEFINITE_REASONS or failure.reason == CONNECT_FAILED
     if kind is None:
@@ -196,8 +198,8 @@ def error_from(failure: Failure, *, is_write: bool, key: bytes | None, node: str
     return error
 
 
-def unknown(cause: KvError, message: str = "the write was sent and its answer is lost") -> OutcomeUnknown:
-    """The error of a write that may have happened although `cause` came back, or nothing did."""
+def unknown(cause: KvError, message: str = "the write was sent but got no response") -> OutcomeUnknown:
+    """Return the error for a write that failed with `cause` but may have taken effect."""
     message = f"{message}: {cause.message}"
     error = OutcomeUnknown(
         message, cause=cause, code=cause.code, metadata=cause.metadata, key=cause.key, node=cause.node
@@ -208,7 +210,7 @@ def unknown(cause: KvError, message: str = "the write was sent and its answer is
 
 
 def outcome_of(error: BaseException | None) -> str:
-    """How an operation ended, in a word: "OK", a reason, or what interrupted it, as "CancelledError"."""
+    """Return "OK", the reason of a `KvError`, or the class name of another exception."""
     if error is None:
         return "OK"
     return error.reason if isinstance(error, KvError) else type(error).__name__
@@ -218,7 +220,7 @@ def _failure_of_details(code: grpc.StatusCode, message: str, raw: bytes) -> Fail
     try:
         status = status_pb2.Status.FromString(raw)
     except DecodeError:
-        return Failure(code, _in_words(code, "", message), "", {}, None)
+        return Failure(code, _describe(code, "", message), "", {}, None)
     reason = ""
     retry_after = None
     metadata: dict[str, str] = {}
@@ -237,17 +239,17 @@ def _failure_of_details(code: grpc.StatusCode, message: str, raw: bytes) -> Fail
     return Failure(code, message, reason, metadata, retry_after)
 
 
-def _in_words(code: grpc.StatusCode, reason: str, message: str) -> str:
-    """What happened where gRPC, not a node, says so: in words of ours, gRPC's own last."""
-    words = _WORDS.get(code, "the call failed")
+def _describe(code: grpc.StatusCode, reason: str, message: str) -> str:
+    """Describe a failure that gRPC itself reported, and append gRPC's message."""
+    description = _DESCRIPTIONS.get(code, "the call failed")
     if reason == CONNECT_FAILED:
-        words = "no connection could be made"
+        description = "no connection could be made"
         if _HUNG_UP.search(message):
-            words = "the other side closed the connection, or does not speak gRPC"
+            description = "the other side closed the connection, or does not speak gRPC"
     elif "deadline exceeded" in message.lower():
-        words = _WORDS[grpc.StatusCode.DEADLINE_EXCEEDED]
-    is_news = message and message.lower() != "deadline exceeded"
-    return f"{words} (gRPC: {message.rstrip('.')})" if is_news else words
+        description = _DESCRIPTIONS[grpc.StatusCode.DEADLINE_EXCEEDED]
+    adds_detail = message and message.lower() != "deadline exceeded"
+    return f"{description} (gRPC: {message.rstrip('.')})" if adds_detail else description
 
 
 def _text(metadata: Mapping[str, str]) -> dict[str, str]:

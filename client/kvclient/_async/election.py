@@ -1,0 +1,113 @@
+"""Leader election: a lock whose holder publishes a value that other clients can read and observe."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import replace
+from types import TracebackType
+from typing import Self
+
+from kvclient._async.context import ClientContext
+from kvclient._async.keyspace import AsyncKeyspace
+from kvclient._async.lock import AsyncLock
+from kvclient._lock_options import LockOptions, queue_name
+from kvclient._requests import value_bytes, wait_seconds
+from kvclient.errors import InvalidArgument, LockTimeout
+from kvclient.types import Duration, KeyValue, StrOrBytes
+
+
+class AsyncElection:
+    """An election in which candidates become the leader in order of arrival. Create it with `kv.election`.
+
+    Leaving `async with` resigns. Leadership also ends when its lease is lost, when the client is closed, and
+    when this object and the lock that `campaign` returned are garbage-collected.
+
+    Example:
+        async with kv.election("scheduler") as election:
+            leadership = await election.campaign("10.0.0.7:8080")
+            while not leadership.lost:
+                await schedule(leadership.fencing_token)
+    """
+
+    def __init__(self, context: ClientContext, options: LockOptions) -> None:  # noqa: DOC101, DOC103
+        self._context = context
+        self._keyspace = AsyncKeyspace(context)
+        self._options = options
+        self._leadership: AsyncLock | None = None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self.resign()
+
+    async def campaign(
+        self, value: StrOrBytes | None = None, *, wait_timeout: Duration | None = None
+    ) -> AsyncLock:
+        """Wait until this candidate is the leader.
+
+        The caller is not interrupted when it loses the leadership, so check `lost` of the result. A candidate
+        that is already the leader must resign before it campaigns again, or it waits for itself.
+
+        Args:
+            value: The value that `leader` and `observe` report. Defaults to "host:pid".
+            wait_timeout: Seconds to wait. None waits indefinitely, and 0 tries once.
+
+        Returns:
+            The lock that represents the leadership, with `fencing_token`, `lost`, `check` and `is_owner`.
+
+        Raises:
+            LockTimeout: Another candidate was still the leader after `wait_timeout`.
+        """
+        wait_s = wait_seconds(wait_timeout)
+        options = replace(self._options, value=None if value is None else value_bytes(value))
+        lock = AsyncLock(self._context, options)
+        if not await lock.acquire(wait_timeout=wait_s):
+            raise LockTimeout(f"{queue_name(options.prefix)}: not elected within {wait_s or 0:g} s")
+        self._leadership = lock
+        return lock
+
+    async def resign(self) -> None:
+        """Give up the leadership. This does nothing if this candidate is not the leader."""
+        lock = self._leadership
+        self._leadership = None
+        if lock is not None:
+            with suppress(InvalidArgument):  # The application has released the lock itself.
+                await lock.release()
+
+    async def leader(self, *, timeout: Duration | None = None) -> KeyValue | None:
+        """Read the current leader with a strong read.
+
+        Args:
+            timeout: Seconds for the read. None uses the client's default.
+
+        Returns:
+            The leader's queue entry, or None if there is no leader. Its `value` is the value of the campaign,
+            and its `revision` is the leader's fencing token.
+        """
+        async for entry in self._keyspace.range(
+            prefix=self._options.prefix, limit=1, reverse=True, timeout=timeout
+        ):
+            return entry
+        return None
+
+    async def observe(self) -> AsyncIterator[KeyValue | None]:
+        """Follow the leader. A slow consumer skips leaders that were elected and replaced in the meantime.
+
+        Yields:
+            The current leader as `leader` returns it, first at once and then after each change.
+        """
+        async with self._keyspace.mirror(self._options.prefix) as queue:
+
+            def head() -> KeyValue | None:
+                return max(queue.values(), key=lambda entry: entry.key, default=None)
+
+            def has_changed() -> bool:
+                return head() != leader
+
+            while True:
+                yield (leader := head())
+                await queue.wait_for(has_changed)

@@ -1,0 +1,258 @@
+"""Routes operations to nodes and retries them. Single operations and batches share one retry loop.
+
+`_routing` chooses the node, `_retry` decides what may be retried, and `connection` sends the request.
+
+Invariants:
+- All attempts of an operation together keep its deadline.
+- A strong write has its request id from before its first attempt until it has completed.
+- Each operation of a batch gets its own response or error, and is not sent again once it has one.
+- Cancelling an operation at any point leaves the executor usable.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from kvapi.v1 import kv_pb2
+from kvclient import _retry
+from kvclient._async.connection import Connection
+from kvclient._async.limiter import Limiter
+from kvclient._async.pool import ConnectionPool
+from kvclient._async.topology import FETCH_TIMEOUT_S, TopologyFetcher
+from kvclient._backend import async_ as _backend
+from kvclient._batcher import QueuedCall
+from kvclient._concurrency_limit import Permit
+from kvclient._lease_requests import LEASES
+from kvclient._request_ids import RequestIds
+from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
+from kvclient._routing import Router
+from kvclient._statistics import Counters
+from kvclient._tracing import Tracing
+from kvclient.errors import ClientClosed, KvError, RequestIdExpired
+from kvclient.uri import ClusterUri
+
+LAST_ATTEMPT_S = 0.1
+"""A write is retried only if this much time is left, or as much as its previous attempt took."""
+
+
+class Executor:
+    """Executes the operations of one client in one process.
+
+    The parameter `until` is a monotonic deadline. If it is infinite, the client's default timeout applies and
+    starts when the limiter admits the operation.
+    """
+
+    def __init__(self, uri: ClusterUri, router: Router, tracing: Tracing, rng: random.Random) -> None:
+        self._router = router
+        self._tracing = tracing
+        self._rng = rng
+        self._request_ids = RequestIds(_backend.Mutex())
+        self.pool = ConnectionPool(uri, router.health)
+        self.topology = TopologyFetcher(router, self.pool, self._request_ids)
+        self.limiter = Limiter(uri.timeout)
+        self.counters = Counters()
+
+    async def execute(self, call: Call, until: float) -> Any:
+        """Execute one operation and return its response message."""
+        call.span = self._tracing.start(call)
+        calls = (call,)
+        permit = Permit(calls, until)
+        try:
+            await self.limiter.acquire(permit)
+            await self._run_attempts(calls, self.pool, permit, is_batch=False)
+            if isinstance(call.result, KvError):
+                raise call.result
+        except BaseException as error:
+            self._on_raised(calls, error)
+            raise
+        finally:
+            self.limiter.release(permit)
+        if call.span is not None:
+            call.span.end(call.attempts, None)
+        return call.result
+
+    async def execute_unqueued(self, call: Call, deadline: float, pool: ConnectionPool) -> Any:
+        """Execute one operation on `pool`, untraced and without waiting behind the application's operations."""
+        call.deadline = deadline
+        try:
+            await self._run_attempts((call,), pool, None, is_batch=False)
+        except BaseException as error:
+            self._on_raised((call,), error)
+            raise
+        if isinstance(call.result, KvError):
+            raise call.result
+        return call.result
+
+    async def execute_batch(self, calls: list[Call], until: float) -> list[Any | KvError]:
+        """Execute one or more operations under one permit. Return the response or the error of each."""
+        span = self._tracing.start_many(calls, time.monotonic())
+        for call in calls:
+            call.span = span
+        permit = Permit(calls, until)
+        try:
+            await self.limiter.acquire(permit)
+            await self._run_attempts(calls, self.pool, None, is_batch=True)
+        except BaseException as error:
+            self._on_raised(calls, error)
+            raise
+        finally:
+            self.limiter.release(permit)
+        if span is not None:
+            if failed := sum(isinstance(call.result, KvError) for call in calls):
+                span.attributes["kvnode.batch.failed"] = failed
+            span.end(max(call.attempts for call in calls), None)
+        return [call.result for call in calls]
+
+    async def _run_attempts(
+        self, calls: Sequence[Call], pool: ConnectionPool, permit: Permit | None, *, is_batch: bool
+    ) -> None:
+        """Send and retry `calls` until each has a `result`. `permit` is released during a backoff."""
+        span = calls[0].span
+        if self._router.map is None:
+            await self.topology.wait_for_map(calls[0].deadline, span)
+        try:
+            for call in calls:
+                if call.executes_once:
+                    self._request_ids.begin(call)
+            pending = calls
+            attempt = 1
+            while pending:
+                started = time.monotonic()
+                if span is not None:
+                    span.start_attempt(attempt, None if is_batch else self._router.shard_for(calls[0]))
+                for call in pending:
+                    self._route(call, attempt, started)
+                outcomes: Sequence[Any | KvError]
+                if is_batch:
+                    outcomes = await _send_together(pending, pool)
+                    if span is not None:
+                        span.end_stage()
+                else:
+                    try:
+                        outcomes = (await pool.get(call.node).run(call),)
+                    except KvError as error:
+                        outcomes = (error,)
+                        error.attempts = attempt
+                        if span is not None:
+                            span.end_stage(error)
+                retried = []
+                backoff = 0.0
+                cause = None
+                for index, call in enumerate(pending):
+                    outcome = outcomes[index]
+                    if not isinstance(outcome, KvError):
+                        self._on_response(call, outcome, started)
+                    elif (wanted := self._on_failure(call, outcome, started, permit)) is not None:
+                        retried.append(call)
+                        if wanted > backoff:
+                            backoff = wanted
+                            cause = outcome
+                if cause is not None:
+                    if span is not None:
+                        span.start_backoff(cause)
+                    await _backend.sleep(backoff)
+                pending = retried
+                attempt += 1
+        finally:
+            for call in calls:
+                self._request_ids.end(call)
+
+    def _route(self, call: Call, attempt: int, now: float) -> None:
+        """Set the node and the deadline of the next attempt, and probe the failed nodes that are due."""
+        previous = call.last_error
+        avoid = None if previous is None or previous.reason in _retry.SAME_NODE else call.node
+        call.attempts = attempt
+        call.node = self._router.node_for(call, now, avoid)
+        for node in self._router.health.take_due(now, FETCH_TIMEOUT_S):
+            self.topology.probe(node)
+        share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable)
+        call.attempt_deadline = now + (call.deadline - now) * share
+
+    def _on_response(self, call: Call, response: Any, started: float) -> None:
+        # The latency of an open transaction reflects contention for its keys, not the load of the node.
+        if not call.continues_txn:
+            self.limiter.on_success(started)
+        method = call.method
+        if method is TXN or method is TXN_READ_ONLY:
+            for served in response.served:
+                self._on_served(served)
+        elif not (method is RANGE or method is OPERATION or method is LOCATE or method is LEASES):
+            self._on_served(response.served)
+        call.result = response
+        self.counters.count(call, None)
+
+    def _on_served(self, served: kv_pb2.Served) -> None:
+        self._request_ids.on_clock(served.hlc)
+        if self._router.on_served(served):
+            self.topology.refresh_soon()
+
+    def _on_failure(self, call: Call, error: KvError, started: float, permit: Permit | None) -> float | None:
+        """Handle a failed attempt. Return the backoff in seconds, or set the final error and return None."""
+        now = time.monotonic()
+        elapsed = now - started
+        error.attempts = call.attempts
+        call.in_doubt = call.in_doubt or not error.definite
+        if self._router.on_error(call, call.node, error, now, elapsed):
+            self.topology.refresh_soon()
+        if not call.continues_txn:
+            if _retry.is_overload(error, elapsed):
+                self.limiter.on_overload(started, now)
+            elif permit is not None:
+                self.limiter.release_during_backoff(permit)
+        backoff = self._backoff(call, error)
+        # A last attempt that has no time for its response would turn a definite error into OutcomeUnknown.
+        needed = min(elapsed, LAST_ATTEMPT_S) if call.method.is_write else 0.0
+        if backoff is not None and now + backoff + needed < call.deadline:
+            call.last_error = error
+            return backoff
+        call.result = _retry.final_error(error, call.last_error, in_doubt=call.in_doubt)
+        self.counters.count(call, call.result)
+        return None
+
+    def _backoff(self, call: Call, error: KvError) -> float | None:
+        """Return the seconds to wait before a retry, or None if `error` must not be retried."""
+        if isinstance(error, RequestIdExpired) and self._request_ids.renew(call, error.clock):
+            return 0.0
+        if _retry.may_retry_corruption(error, call.attempts) or _retry.may_retry(
+            error, is_repeatable=call.is_repeatable, in_doubt=call.in_doubt
+        ):
+            return _retry.backoff_after(error, call.attempts, self._rng)
+        return None
+
+    def _on_raised(self, calls: Sequence[Call], error: BaseException) -> None:
+        """Count the operations that `error` has left without a result, and end their span."""
+        for call in calls:
+            if call.result is None:
+                self.counters.count(call, error)
+        if (span := calls[0].span) is not None:
+            span.end(max(call.attempts for call in calls), error)
+
+
+async def _send_together(calls: Sequence[Call], pool: ConnectionPool) -> list[Any | KvError]:
+    """Make one attempt of each call: to all nodes concurrently, and in as few RPCs per node as possible."""
+    by_node: dict[str, list[Call]] = {}
+    for call in calls:
+        by_node.setdefault(call.node, []).append(call)
+    outcomes: dict[Call, Any | KvError] = {}
+    started: list[tuple[Connection, QueuedCall]] = []
+    try:
+        for node, group in by_node.items():
+            try:
+                connection = pool.get(node)
+            except ClientClosed as closed:
+                outcomes |= dict.fromkeys(group, closed)
+            else:
+                started += [(connection, queued) for queued in connection.start(group)]
+        for connection, queued in started:
+            try:
+                outcomes[queued.call] = await connection.wait(queued)
+            except KvError as error:
+                outcomes[queued.call] = error
+    except BaseException:
+        for connection, queued in started:
+            connection.abandon(queued)
+        raise
+    return [outcomes[call] for call in calls]

@@ -1,0 +1,203 @@
+"""Converts response messages to the SDK's result types.
+
+Enum numbers that this client does not know become the UNSPECIFIED or NONE member, so that newer servers work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import fields, make_dataclass
+from typing import Any, TypeVar
+
+from kvapi.v1 import kv_pb2
+from kvclient.changes import Change, ChangeCause, ChangeKind, DeliveryLatency
+from kvclient.errors import InternalError
+from kvclient.types import (
+    Consistency,
+    DeleteResult,
+    GetResult,
+    IncrementResult,
+    KeyValue,
+    PutResult,
+    RangePage,
+    ReplicaRole,
+    Served,
+    SupersededReason,
+    TxnOpResult,
+    TxnResult,
+    Value,
+    WriteState,
+    WriteStatus,
+)
+
+T = TypeVar("T")
+
+_ROLES = {int(role): role for role in ReplicaRole}
+_STATES = {int(state): state for state in WriteState}
+_REASONS = {int(reason): reason for reason in SupersededReason}
+_LEVELS = {int(level): level for level in Consistency}
+_KINDS = dict(enumerate(ChangeKind, 1))
+_CAUSES = dict(enumerate(ChangeCause))
+
+
+def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
+    """Return a constructor for a frozen dataclass with slots that takes all fields by position.
+
+    The generated `__init__` calls `object.__setattr__` for each field, which is several times slower than an
+    assignment. This constructor fills a mutable class with the same slots and then changes the object's class.
+    """
+    cls: Any = frozen
+
+    def freeze(self: Any) -> None:
+        self.__class__ = frozen
+
+    names = [field.name for field in fields(cls)]
+    return make_dataclass(frozen.__name__, names, slots=True, namespace={"__post_init__": freeze})
+
+
+_served = _fast_constructor(Served)
+_value = _fast_constructor(Value)
+_key_value = _fast_constructor(KeyValue)
+_put_result = _fast_constructor(PutResult)
+_change = _fast_constructor(Change)
+_latency = _fast_constructor(DeliveryLatency)
+
+
+def served_from(pb: kv_pb2.Served) -> Served:
+    staleness = pb.staleness_ms / 1e3 if pb.HasField("staleness_ms") else None
+    role = _ROLES.get(pb.role, ReplicaRole.UNSPECIFIED)
+    return _served(pb.node, role, _LEVELS.get(pb.consistency), pb.shard, pb.revision, pb.hlc, staleness)
+
+
+def get_result_from(pb: kv_pb2.GetResponse, key: bytes) -> GetResult:
+    value = value_from(pb, key)
+    return GetResult(value=value, served=served_from(pb.served) if value is None else value.served)
+
+
+def value_from(pb: kv_pb2.GetResponse, key: bytes) -> Value | None:
+    """Decode the response to a get of `key`. Return None if the key does not exist."""
+    if not pb.found:
+        return None
+    return _value(
+        key,
+        pb.value,
+        pb.revision,
+        pb.create_revision,
+        pb.version,
+        pb.hlc,
+        pb.tentative,
+        _ttl(pb),
+        pb.lease,
+        served_from(pb.served),
+    )
+
+
+def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
+    return _key_value(
+        pb.key,
+        pb.value,
+        pb.revision,
+        pb.create_revision,
+        pb.version,
+        pb.hlc,
+        pb.tentative,
+        _ttl(pb),
+        pb.lease,
+    )
+
+
+def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
+    return _put_result(pb.revision, pb.operation_id, pb.acks, served_from(pb.served), pb.key)
+
+
+def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
+    return DeleteResult(
+        found=None if pb.operation_id else pb.found,
+        revision=pb.revision,
+        operation_id=pb.operation_id,
+        acks=pb.acks,
+        served=served_from(pb.served),
+    )
+
+
+def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
+    return IncrementResult(
+        value=pb.value if pb.HasField("value") else None,
+        out_of_bounds=pb.out_of_bounds,
+        revision=pb.revision,
+        operation_id=pb.operation_id,
+        acks=pb.acks,
+        served=served_from(pb.served),
+    )
+
+
+def range_page_from(pb: kv_pb2.RangeResponse) -> RangePage:
+    return RangePage(
+        items=tuple(map(key_value_from, pb.items)),
+        next_page_token=pb.next_page_token,
+        served=tuple(map(served_from, pb.served)),
+    )
+
+
+_TXN_DECODERS: dict[str, Callable[[Any], TxnOpResult]] = {
+    "put": put_result_from,
+    "delete": delete_result_from,
+    "increment": increment_result_from,
+    "range": range_page_from,
+}
+
+
+def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
+    """Decode a transaction's response. `keys` has the key of each operation of the branch that ran."""
+    results: list[TxnOpResult] = []
+    for index, result in enumerate(pb.results):
+        kind = result.WhichOneof("result")
+        if kind == "get":
+            results.append(value_from(result.get, keys[index]))
+        elif kind in _TXN_DECODERS:
+            results.append(_TXN_DECODERS[kind](getattr(result, kind)))
+        else:
+            raise InternalError("the transaction committed, but its response has a result of an unknown kind")
+    return TxnResult(
+        succeeded=pb.succeeded,
+        results=tuple(results),
+        transaction_id=pb.transaction_id,
+        served=tuple(map(served_from, pb.served)),
+    )
+
+
+def write_status_from(pb: kv_pb2.OperationResponse) -> WriteStatus:
+    return WriteStatus(
+        state=_STATES.get(pb.state, WriteState.UNSPECIFIED),
+        revision=pb.revision,
+        reason=_REASONS.get(pb.reason, SupersededReason.NONE),
+        superseded_by=pb.superseded_by,
+        key=pb.key,
+        served=served_from(pb.served),
+    )
+
+
+def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float) -> Change:
+    """Decode an event of a watch response that arrived `unread_s` seconds ago."""
+    served = response.served
+    blocked_s = response.blocked_us / 1e6
+    node_s = response.waited_us / 1e6 - blocked_s
+    return _change(
+        _KINDS[event.kind],
+        key_value_from(event.item),
+        key_value_from(event.previous) if event.HasField("previous") else None,
+        _CAUSES.get(event.cause, ChangeCause.WRITE),
+        served.shard,
+        event.place,
+        event.more,
+        event.transaction_id,
+        event.operation_id,
+        _REASONS.get(event.reason, SupersededReason.NONE),
+        event.traceparent,
+        served.node,
+        _latency(response.commit_us / 1e6, response.commit_node, node_s, blocked_s + unread_s),
+    )
+
+
+def _ttl(pb: kv_pb2.GetResponse | kv_pb2.KeyValue) -> float | None:
+    return pb.ttl_ms / 1e3 if pb.HasField("ttl_ms") else None
