@@ -66,7 +66,7 @@ class Permit:
 
 
 class AdaptiveLimit:
-    """The limit and the queue of one client. `timeout` is the client's default in seconds. Not thread-safe."""
+    """The limit and the queue of one client. `timeout` is its default in seconds. Not thread-safe."""
 
     def __init__(self, timeout: float) -> None:
         self.limit = LIMIT_INITIAL
@@ -122,7 +122,7 @@ class AdaptiveLimit:
                 self.in_flight -= permit.size
 
     def release_during_backoff(self, permit: Permit) -> None:
-        """Stop counting a permit whose operation failed for another reason than overload and will be retried."""
+        """Stop counting a permit whose operation is being retried after an error other than overload."""
         size = permit.size
         if (
             permit in self._permits

@@ -44,7 +44,7 @@ def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
     """Return a constructor for a frozen dataclass with slots that takes all fields by position.
 
     The generated `__init__` calls `object.__setattr__` for each field, which is several times slower than an
-    assignment. This constructor fills a mutable class with the same slots and then changes the object's class.
+    assignment. This constructor fills a mutable object with the same slots and then changes its class.
     """
     cls: Any = frozen
 

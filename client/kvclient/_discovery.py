@@ -26,7 +26,7 @@ PAUSE_S_MAX = 1.0
 
 
 class SeedDiscovery:
-    """The state of a client's search for its first map. A request counts as lost after `timeout_s` seconds."""
+    """A client's search for its first map. A request counts as lost after `timeout_s` seconds."""
 
     def __init__(self, endpoints: Sequence[str], timeout_s: float) -> None:
         self._endpoints = tuple(endpoints)

@@ -77,7 +77,7 @@ class Health:
         return record
 
     def is_usable(self, node: str, now: float) -> bool:
-        """Return True if the node takes operations. If not, and its backoff has passed, mark it for a probe."""
+        """Return True if the node takes operations. Otherwise mark it for a probe if one is due."""
         record = self.of(node)
         if not record.is_usable and record.probe_at <= now:
             self._due[node] = None

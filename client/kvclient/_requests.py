@@ -361,7 +361,7 @@ def content(value: StrOrBytes, document: Any) -> StrOrBytes:
 
 
 def staleness_ms(consistency: Consistency, max_staleness: Duration | None) -> int:
-    """Validate `max_staleness` and return it in milliseconds, rounded down so that the bound is not weakened."""
+    """Validate `max_staleness` and return it in milliseconds, rounded down to keep the bound."""
     if consistency is not Consistency.BOUNDED:
         raise invalid("max_staleness", f"requires consistency bounded, not {consistency.name.lower()}")
     if max_staleness is None:

@@ -66,7 +66,7 @@ class ShardMap:
         return len(self.leaders)
 
     def is_of_another_cluster(self, other: ShardMap) -> bool:
-        """Return True if the maps share no data directory. The cluster was then recreated, with new epochs."""
+        """Return True if the maps share no data directory. The cluster was then recreated."""
         return bool(self.directories and other.directories) and self.directories.isdisjoint(other.directories)
 
 

@@ -60,17 +60,19 @@ class Counters:
             self._flush()
             operations = tuple(
                 OperationStatistics(
-                    name.lower(),
-                    consistency,
-                    {outcome: durations.copy() for outcome, durations in sorted(series.outcomes.items())},
-                    series.attempts,
-                    series.queue.copy(),
+                    operation=name.lower(),
+                    consistency=consistency,
+                    outcomes={
+                        outcome: durations.copy() for outcome, durations in sorted(series.outcomes.items())
+                    },
+                    attempts=series.attempts,
+                    queue=series.queue.copy(),
                 )
                 for (name, consistency), series in sorted(
                     self._series.items(), key=lambda item: (item[0][0], item[0][1] or 0)
                 )
             )
-        return Statistics(self._since, time.time(), operations)
+        return Statistics(since=self._since, at=time.time(), operations=operations)
 
     def _flush(self) -> None:
         for _ in range(len(self._buffer)):

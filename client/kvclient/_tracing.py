@@ -273,7 +273,7 @@ class OperationSpan:
 
 
 class RpcSpans:
-    """The spans of one RPC: a `client.call` for each traced operation, and a "Batch" span if it has several."""
+    """The spans of one RPC: a `client.call` for each traced operation, and "Batch" if it has several."""
 
     def __init__(
         self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, server: ServerAttributes
@@ -341,7 +341,7 @@ def metadata_of(span: Span | None) -> Metadata | None:
 
 
 def _offset_ns() -> int:
-    """Return the offset from monotonic to Unix time. A delay between readings lowers it, so take the maximum."""
+    """Return the offset from monotonic to Unix time. A delay lowers a sample, so take the maximum."""
     return max(time.time_ns() - time.monotonic_ns() for _ in range(3))
 
 

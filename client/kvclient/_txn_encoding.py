@@ -69,6 +69,7 @@ def checked_operations(branch: str, operations: tuple[Operation, ...]) -> tuple[
             hint = "; pass them one by one, or with *" if isinstance(operation, (list, tuple)) else ""
             raise invalid(
                 branch,
-                f"expected kvclient.Put, Get, Delete, Increment or Range, got {type(operation).__name__}{hint}",
+                f"expected kvclient.Put, Get, Delete, Increment or Range, "
+                f"got {type(operation).__name__}{hint}",
             )
     return operations

@@ -21,7 +21,8 @@ TOKENS_KEPT_S = 2.0
 def rounds_of(calls: Sequence[Call]) -> list[list[int]]:
     """Split the indexes of `calls` into rounds, each of which must end before the next is sent.
 
-    Reads are in the first round. A write is one round after the previous write of its key, unless both are increments.
+    Reads are in the first round. A write is one round after the previous write of its key, unless both
+    are increments.
     """
     rounds: list[list[int]] = [[]]
     previous: dict[bytes | None, tuple[int, Call]] = {}

@@ -118,7 +118,7 @@ class Change:
 class Resync:
     """A notice that the watch has missed changes in a shard, because no replica had them any more.
 
-    The keys that differ were delivered as puts just before this event. Use `is_gone` to find the deleted keys.
+    The keys that differ were delivered as puts just before this event. `is_gone` finds the deleted keys.
     """
 
     shard: int

@@ -55,7 +55,7 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
     if TOKEN_FORM.search(uri):
         raise invalid(
             "uri",
-            f"must not contain a token, because URIs are logged; pass it in {TOKEN_VARIABLE} or `credentials`",
+            f"must not contain a token, as URIs are logged; pass it in {TOKEN_VARIABLE} or `credentials`",
         )
     _reject_password(uri)
     if not isinstance(credentials, Credentials | None):

@@ -116,7 +116,7 @@ class BackupFile:
         self.size_bytes += len(data)
         if len(data) < size:
             raise InvalidBackup(
-                f"is truncated at byte {self.size_bytes:,}: the backup did not finish, or the copy is incomplete"
+                f"is truncated at byte {self.size_bytes:,}: the backup or its copy did not finish"
             )
         self._digest.update(data)
         return data

@@ -24,7 +24,7 @@ class Urgency(IntEnum):
 
 
 class Expiry(NamedTuple):
-    """The expiry time of a credential in Unix seconds, and its total lifetime, which is infinite if unknown."""
+    """The expiry time of a credential in Unix seconds, and its lifetime, which is infinite if unknown."""
 
     ends: float
     lifetime_s: float = math.inf

@@ -106,7 +106,7 @@ class Credentials:
 
     @property
     def required_trust_domain(self) -> str:
-        """The trust domain that nodes must prove to the holder of these credentials, or "" if there is none."""
+        """The trust domain that nodes must prove to this client, or "" if there is none."""
         uris = describe_certificates(self.cert_chain)[0].uris if self.cert_chain else ()
         # Nodes get new certificates one at a time, so only their settings make them require a domain.
         is_user = any(uri.startswith("kvnode:user:") for uri in uris)

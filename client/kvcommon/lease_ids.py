@@ -26,5 +26,5 @@ def holds_until(sent: float, ttl: float, drift: float) -> float:
 
 
 def boot_time() -> float:
-    """Return seconds on a clock that keeps running while the machine is suspended, if there is such a clock."""
+    """Return seconds on a clock that keeps running while the machine is suspended, if one exists."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()

@@ -45,7 +45,7 @@ class JsonLinesExporter(SpanExporter):
         self._is_shut_down = False
 
     def export(self, spans: Sequence[ReadableSpan]) -> SpanExportResult:
-        """Write the spans. On an error they are dropped, and only the first of consecutive errors is logged."""
+        """Write the spans. On an error they are dropped, and repeated errors are logged once."""
         line = as_line(spans).encode("utf-8", "backslashreplace") + b"\n"
         try:
             with self._lock:

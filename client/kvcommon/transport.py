@@ -122,6 +122,6 @@ def channel_credentials(tls: Any, credentials: Credentials) -> Any:
 
 
 def _reject_subordinates(own_issuer: bytes, verified: Sequence[bytes]) -> None:
-    """Reject a node whose CA is below the client's own. Under a company's root, it is another cluster's node."""
+    """Reject a node whose CA is below the client's own. Under a shared root, it is another cluster's."""
     if own_issuer in verified[2:]:
         raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, UNLISTED_ISSUER)

@@ -98,7 +98,7 @@ def chain_with_root(chain: bytes, authorities: bytes) -> tuple[CertificateInfo, 
 
 
 def issuer_key_types(chain: bytes, authorities: bytes) -> list[str]:
-    """Return the key types of the CAs that issued the certificates of `chain`. Both arguments are PEM texts."""
+    """Return the key types of the CAs that issued the certificates of `chain`. Both are PEM texts."""
     issuers = {certificate.issuer for certificate in describe_certificates(chain)}
     known = (*describe_certificates(chain), *describe_certificates(authorities))
     return [certificate.key_type for certificate in known if certificate.subject in issuers]

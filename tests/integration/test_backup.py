@@ -137,12 +137,12 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         assert "as that of the backup" in restore(file, old, exit_code=78)
         assert "is not empty" in restore(file, old, "--cluster.id", "other", exit_code=65)
         half.write_bytes(file.read_bytes()[:-10])
-        assert "is cut off" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
+        assert "is truncated" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
         assert (
             kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
         )
         new = in_place_of(old, "new", 1)
-        assert "is cut off" in restore(half, new, exit_code=65)
+        assert "is truncated" in restore(half, new, exit_code=65)
         restore(file, new, "--serve-alone")
         try:
             new.start("n1")

@@ -128,8 +128,8 @@ async def test_both_clients_name_a_foreign_certificate(cluster: Playground, tran
     for error in await asyncio.gather(
         with_asyncio(), asyncio.to_thread(with_threads), return_exceptions=True
     ):
-        assert "does not trust the authority" in str(error)
-        assert "Use a certificate of this cluster's authority" in str(error)
+        assert "does not trust the CA" in str(error)
+        assert "Use a certificate of this cluster's CA" in str(error)
 
 
 def test_node_keeps_its_certificate_until_the_new_one_is_valid(run: Run, tmp_path: Path) -> None:

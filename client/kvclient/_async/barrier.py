@@ -35,7 +35,8 @@ class Party:
 
     async def wait(self, ttl: float, timeout: float | None) -> None:
         """Wait until all parties have arrived. Raises `LockTimeout` after `timeout` seconds."""
-        timeout_message = f"{queue_name(self._prefix)}: fewer than {self._parties} parties arrived within {timeout or 0:g} s"
+        name = queue_name(self._prefix)
+        timeout_message = f"{name}: fewer than {self._parties} parties arrived within {timeout or 0:g} s"
         entry = await wait_in_queue(partial(self._new_entry, ttl), self._step, timeout, timeout_message)
         await entry.lease.revoke()
 

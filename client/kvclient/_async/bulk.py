@@ -21,7 +21,7 @@ BATCH_SIZE_BYTES_MAX = 8 * 1024 * 1024
 async def put_many(
     execute_many: ExecuteMany, items: _backend.Pairs, encode: Callable[..., Call], timeout: Duration | None
 ) -> int:
-    """Write `items` and return their number. Raise the error of the first failed item, with its `position`."""
+    """Write `items` and return their number. Raise the first failed item's error, with its `position`."""
     written = 0
     recent = RecentWrites()
     try:

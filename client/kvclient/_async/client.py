@@ -227,7 +227,7 @@ class AsyncClient(AsyncKeyspace):
         """Create a fair distributed semaphore: a lock that up to `n` holders can have at once.
 
         Args:
-            name: The name of the semaphore, without braces. Locks, semaphores and elections share their names.
+            name: The name of the semaphore, without braces. It shares a namespace with locks.
             n: The number of slots, from 1 to 999. All users of the name must pass the same number.
             ttl: Seconds, 5 or more, after which the slot of a dead holder is released.
             wait_timeout: Seconds to wait for a slot. None waits indefinitely, and 0 tries once.
@@ -270,7 +270,7 @@ class AsyncClient(AsyncKeyspace):
         """Create a handle with which to campaign in a leader election, or to observe it.
 
         Args:
-            name: The name of the election, without braces. Locks, semaphores and elections share their names.
+            name: The name of the election, without braces. It shares a namespace with locks.
             ttl: Seconds, 5 or more, after which a dead leader is replaced.
             lock_delay: Extra seconds before the next candidate is elected after this one's lease expired.
 

@@ -29,7 +29,7 @@ from kvclient.types import Duration
 from kvclient.uri import ClusterUri
 
 _inherited: list[dict[str, Any]] = []
-"""The state of clients that came from a fork. Finalizing it could close sockets that the parent still uses."""
+"""The state of clients inherited by a fork. Finalizing it could close sockets that the parent uses."""
 
 
 class ClientContext:
@@ -79,7 +79,8 @@ class ClientContext:
             with process_lock():
                 if self.binding.is_inherited():
                     _inherited.append(dict(vars(self)))
-                    self.rng.seed()  # All children would otherwise choose the same transaction ids and backoffs.
+                    # All children would otherwise choose the same transaction ids and backoffs.
+                    self.rng.seed()
                     self._reset()
 
     def until(self, timeout: Duration | None) -> float:

@@ -75,7 +75,7 @@ class Executor:
         return call.result
 
     async def execute_unqueued(self, call: Call, deadline: float, pool: ConnectionPool) -> Any:
-        """Execute one operation on `pool`, untraced and without waiting behind the application's operations."""
+        """Execute one operation on `pool`, untraced and ahead of the application's operations."""
         call.deadline = deadline
         try:
             await self._run_attempts((call,), pool, None, is_batch=False)

@@ -218,8 +218,6 @@ class LeaseKeepAlive:
         await self.pool.close()
         await self._tasks.ended(time.monotonic() + HUNG_AFTER_S)
 
-    # ---- ending leases ----------------------------------------------------------------------------------------------
-
     def _end(self, lease: LeaseState, reason: str) -> None:
         for part in lease.parts.values():
             self._parts.pop(part, None)
@@ -292,8 +290,6 @@ class LeaseKeepAlive:
             self._failing_shards.add(shard_of_lease(part.id))
         else:
             self._failing_shards.discard(shard_of_lease(part.id))
-
-    # ---- renewing ---------------------------------------------------------------------------------------------------
 
     def _on_renewed(self, part: ShardLease, sent: float) -> None:
         self._note_outcome(part, None)

@@ -17,7 +17,7 @@ KindLike = ChangeKind | Literal["put", "delete", "superseded"]
 
 
 class AsyncKeyspace(AsyncOperations):
-    """Reads, writes and watches keys. docs/watch.md states what watches guarantee at each consistency level."""
+    """Reads, writes and watches keys. docs/watch.md states the guarantees of watches."""
 
     def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
         """Return the session token from which a watch starts. Only a session has one."""
@@ -122,8 +122,8 @@ class AsyncKeyspace(AsyncOperations):
         return AsyncMirror(self._context, request, timeout)
 
 
-def _event_kinds(kinds: KindLike | Iterable[KindLike]) -> list[kv_pb2.EventKind.ValueType]:
+def _event_kinds(kinds: KindLike | Iterable[KindLike]) -> list[kv_pb2.EventKind]:
     names = [kinds] if isinstance(kinds, str) or not isinstance(kinds, Iterable) else list(kinds)
     if not names or any(name not in list(ChangeKind) for name in names):
         raise invalid("kinds", f"expected one or more of {', '.join(ChangeKind)}, got {quoted(kinds)}")
-    return [kv_pb2.EventKind.Value(f"EVENT_KIND_{name.upper()}") for name in dict.fromkeys(names)]
+    return [getattr(kv_pb2, f"EVENT_KIND_{name.upper()}") for name in dict.fromkeys(names)]

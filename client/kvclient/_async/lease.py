@@ -83,7 +83,7 @@ class AsyncLease(LeaseHandle):
 
     @property
     def lost(self) -> AsyncLossEvent:
-        """The event that is set when the lease was revoked or not renewed in time, so its keys may be gone."""
+        """The event that is set when the lease was revoked or was not renewed in time."""
         return AsyncLossEvent(self._state)
 
     @property

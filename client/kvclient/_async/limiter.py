@@ -43,7 +43,7 @@ class Limiter:
             self._admit()
 
     def release_during_backoff(self, permit: Permit) -> None:
-        """Stop counting a permit whose operation failed for another reason than overload and will be retried."""
+        """Stop counting a permit whose operation is being retried after an error other than overload."""
         with self._mutex:
             self._limit.release_during_backoff(permit)
         self._admit()

@@ -154,7 +154,7 @@ class LockKey:
         return True
 
     async def _join(self, value: StrOrBytes, count: int, guard_revision: int | None) -> int | None:
-        """Write the key. Return None on success, or the guard key's revision if it is not `guard_revision`."""
+        """Write the key. Return None, or the guard key's revision if it is not `guard_revision`."""
         lease = await self.lease.id_for(self._prefix, timeout=self.call_timeout)
         session = AsyncSession(self._context)
         txn = session.txn().then(

@@ -21,7 +21,7 @@ from kvclient.errors import ClientClosed, KvError, Unavailable, Unsupported
 REFRESH_S_MIN = 0.05
 """The minimum interval between two refreshes."""
 FETCH_TIMEOUT_S = 1.0
-"""The time that a node gets to return its map. It covers connecting and three intercontinental round trips."""
+"""The time that a node gets to return its map. It covers three intercontinental round trips."""
 REFRESH_NODES_MAX = 3
 """The number of nodes that one refresh tries. If all fail, the next failed operation starts a new refresh."""
 

@@ -240,7 +240,7 @@ class AsyncOptimisticTransaction:
         if before is not None and not isinstance(before, Increment):
             raise requests.invalid(
                 "key",
-                f"{requests.quoted(increment.key)} is already written in this transaction; put the sum instead",
+                f"{requests.quoted(increment.key)} is already written in this transaction; put the sum",
             )
         total = by + (before.by if before is not None else 0)
         self._writes[increment.key] = _replacing(before, Increment(key, total, ttl=ttl, keep_ttl=keep_ttl))

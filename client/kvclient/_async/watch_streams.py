@@ -87,7 +87,8 @@ class WatchStreams:
                 while not self.multiplexer.is_idle:
                     await self._closing.wait(time.monotonic() + STEP_S)
                     if self.binding.is_gone():
-                        return  # Greenlets survive a fork, and the child must not continue its parent's watches.
+                        # Greenlets survive a fork, and the child must not continue its parent's watches.
+                        return
                     while self._deferred:
                         self._deferred.pop()()
                     self.multiplexer.step()

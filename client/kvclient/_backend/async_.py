@@ -83,7 +83,7 @@ class LoopBinding:
         return self._pid != os.getpid()
 
     def is_gone(self) -> bool:
-        """Return True if the client's tasks will never run again, after a fork or because the loop is closed."""
+        """Return True if the client's tasks will never run again: after a fork, or with a closed loop."""
         return self._pid != os.getpid() or (self._loop is not None and self._loop.is_closed())
 
     def is_stopped(self) -> bool:
@@ -125,7 +125,7 @@ class TimerWheel:
 class Future:
     """A one-shot event for a single waiter."""
 
-    __slots__ = ("_alarm", "_future")
+    __slots__ = ("_future", "_timers")
 
     def __init__(self, timers: TimerWheel) -> None:
         self._timers = timers
@@ -248,7 +248,7 @@ class Deferred:
     their admission, which starts their timeouts, is deferred to the next iteration.
     """
 
-    __slots__ = ("_go_on", "_is_due")
+    __slots__ = ("_callback", "_is_due")
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -414,7 +414,7 @@ def current_caller() -> object:
 
 
 class CancelScope:
-    """The `async with` block that the current task has entered. It can be interrupted by cancelling that task.
+    """An `async with` block of the current task, which can be interrupted by cancelling that task.
 
     The task may end before the block does, and another task may leave the block.
     """

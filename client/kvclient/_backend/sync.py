@@ -165,7 +165,7 @@ def run_from_accessor(run: Callable[[], None], error: Exception) -> None:
 class Deferred:
     """Runs a callback at once, because threads have no loop iteration to wait for."""
 
-    __slots__ = ("_go_on",)
+    __slots__ = ("_callback",)
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
@@ -232,7 +232,7 @@ def open_channel(target: str, transport: str, credentials: Credentials) -> Chann
 
 @grpc.Channel.register
 class _GrpcioChannel:
-    """Runs the codecs of unary RPCs outside grpcio, which would swallow an exception from a signal handler."""
+    """Runs the codecs of unary RPCs outside grpcio, which would swallow a signal handler's exception."""
 
     def __init__(self, inner: Any) -> None:
         self._inner = inner

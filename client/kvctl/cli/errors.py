@@ -176,7 +176,7 @@ class CliError(Exception):
     @property
     def label(self) -> str:
         """The text that a table shows in place of the node's answer."""
-        from kvclient.errors import TLS_ADVICE
+        from kvcommon.errors import TLS_ADVICE
 
         if self.is_denial:
             return "access denied"
@@ -224,7 +224,7 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
 
 def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
     """A failure that a node reported."""
-    from kvclient.errors import TLS_ADVICE
+    from kvcommon.errors import TLS_ADVICE
 
     metadata = metadata or {}
     code = CODES_BY_REASON.get(reason, ExitCode.INTERNAL)
@@ -236,8 +236,8 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
     """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 
-    from kvclient.errors import TLS_ADVICE
     from kvcommon.auth_channel import credentials_of
+    from kvcommon.errors import TLS_ADVICE
     from kvcommon.tls_errors import explain_tls_failure
 
     call: Any = error  # grpcio raises objects that are both the error and its call

@@ -58,12 +58,12 @@ def watch(
         ) from None
     options: dict[str, Any] = {
         "key" if exact else "prefix": call.encoding.decode(prefix, "PREFIX"),
-        "resume": token,
+        "resume_token": token,
     }
     options |= {
         "snapshot": snapshot,
-        "previous": previous,
-        "superseded": superseded,
+        "with_previous": previous,
+        "include_superseded": superseded,
         "consistency": consistency.value,
     }
     with open_client(call) as client, client.watch(**options) as changes:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
-from kvclient.errors import TLS_ADVICE
+from kvcommon.errors import TLS_ADVICE
 from kvctl.cli.errors import SILENT, CliError
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import nobody_answers

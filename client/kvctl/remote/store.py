@@ -27,7 +27,7 @@ def open_client(call: Context, *, waits_for_cluster: bool = False) -> Iterator[C
     With `waits_for_cluster`, it is no failure yet that the nodes are down. The caller's own operation keeps trying.
     """
     import kvclient
-    from kvclient.errors import TLS_ADVICE
+    from kvcommon.errors import TLS_ADVICE
     from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
     endpoints = call.endpoints

@@ -258,7 +258,7 @@ async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: 
         ("range_page", (), {"limit": "1"}, "limit"),
         ("range_page", (), {"page_token": "t"}, "page_token"),
         ("range_page", (), {"keys_only": "yes"}, "keys_only"),
-        ("open", (), {"timeout": "1"}, "timeout"),
+        ("open", (), {"wait_timeout": "1"}, "wait_timeout"),
         *(
             ("get", ("k",), {"timeout": wrong}, "timeout")
             for wrong in (-1, "1", True, float("inf"), float("-inf"), float("nan"), 86_401, 10**5_000)
@@ -342,7 +342,7 @@ def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(
             kv.__aenter__,
         ):
             with pytest.raises(
-                errors.InvalidArgument, match=r"another event loop; make one for each asyncio\.run"
+                errors.InvalidArgument, match=r"another event loop; create one for each asyncio\.run"
             ):
                 asyncio.run(again())
         asyncio.run(kv.close())

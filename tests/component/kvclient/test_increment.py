@@ -87,7 +87,7 @@ async def test_increment_in_a_transaction_needs_no_read(kv: kvclient.AsyncClient
         with pytest.raises(errors.InvalidArgument, match="read it before"):
             await t.get("n")
         t.put("m", "1")
-        with pytest.raises(errors.InvalidArgument, match="write the sum"):
+        with pytest.raises(errors.InvalidArgument, match="put the sum"):
             t.increment("m")
 
     await kv.run_in_transaction(body)

@@ -137,7 +137,7 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
             with pytest.raises(errors.InvalidArgument, match="prefix"):
                 await kv.delete(**wrong)  # type: ignore[call-overload]
         with pytest.raises(errors.InvalidArgument, match="prefix"):
-            await kv.delete("other", prefix="o")  # type: ignore[call-overload]
+            await kv.delete_prefix(None, all_keys=True)  # type: ignore[arg-type]
         assert await kv.delete_prefix("", all_keys=True) == 1
 
 
@@ -160,7 +160,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
         read += (await kv.txn().then(kvclient.Get("plain")).commit()).results
         for value in read:
             assert isinstance(value, kvclient.Value)
-            with pytest.raises(errors.InvalidJson, match="key 'plain': the value is no JSON"):
+            with pytest.raises(errors.InvalidJson, match="key 'plain': the value is not valid JSON"):
                 value.json()
         for wrong in (datetime.date(2026, 1, 1), float("nan"), {"\ud800"}):
             with pytest.raises(errors.InvalidArgument, match="json: cannot be written"):

@@ -200,10 +200,10 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         (
             C.UNKNOWN,
             "Stream removed (Deadline Exceeded)",
-            "no answer in time (gRPC: Stream removed (Deadline Exceeded))",
+            "no response before the deadline (gRPC: Stream removed (Deadline Exceeded))",
         ),
-        (C.DEADLINE_EXCEEDED, "Deadline Exceeded", "no answer in time"),
-        (C.DEADLINE_EXCEEDED, "", "no answer in time"),
+        (C.DEADLINE_EXCEEDED, "Deadline Exceeded", "no response before the deadline"),
+        (C.DEADLINE_EXCEEDED, "", "no response before the deadline"),
         (
             C.UNIMPLEMENTED,
             "Method not found!",
@@ -219,7 +219,7 @@ def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, messag
     assert str(read).startswith(f"node {NODE}: {words} (")
     write = error_from(failure, is_write=True, key=None, node=NODE)
     if isinstance(write, errors.OutcomeUnknown):
-        assert write.message == f"the write was sent and its answer is lost: {words}"
+        assert write.message == f"the write was sent but got no response: {words}"
     assert failure_of_call(code, message, Refusal(code, "NO_LEADER").trailing(), NODE).message == message
 
 

@@ -566,7 +566,7 @@ def test_recording_an_answer_that_comes_too_late_changes_nothing(caplog: pytest.
     recorded = Tracing(traced.provider).start(call)
     assert recorded is not None
     place = ServerAttributes("n1.example:7401")
-    late = errors.DeadlineExceeded("no answer in time")
+    late = errors.DeadlineExceeded("no response before the deadline")
     recorded.start_attempt(1, None)
     first = recorded.start_call(call.started + 1, place, {})
     recorded.end_stage(late)

@@ -111,7 +111,7 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
         (
             "tls.crt",
             NODE.key_pem.replace(b"PRIVATE KEY", b"CERTIFICATE"),
-            "tls.crt contains a damaged certificate",
+            "tls.crt contains a corrupt certificate",
         ),
         ("ca.crt", AUTHORITY.pem + AUTHORITY.pem[:200], "ca.crt is truncated"),
     ],

@@ -45,12 +45,12 @@ FAILURES = {
     "client foreign": (
         NODE,
         Issued("admin", OTHER_AUTHORITY).credentials(AUTHORITY),
-        "does not trust the authority that issued",
+        "does not trust the CA that issued",
     ),
     "client of a namesake": (
         NODE,
         Issued("admin", Issued("authority")).credentials(AUTHORITY),
-        "authority that issued",
+        "CA that issued",
     ),
     "client anonymous": (NODE, Credentials(AUTHORITY.pem), "requires a client certificate"),
     "client plain": (NODE, PLAIN, "if the node requires TLS, give credentials"),
@@ -58,12 +58,12 @@ FAILURES = {
     "server expired": (
         Issued("n1", AUTHORITY, **EXPIRED),
         USER.credentials(),
-        "that of its authority, has expired",
+        "that of its CA, has expired",
     ),
     "server early": (
         Issued("n1", AUTHORITY, begins=DAY),
         USER.credentials(),
-        "that of its authority, is not yet valid",
+        "that of its CA, is not yet valid",
     ),
     "server no node": (USER, USER.credentials(), "not that of the expected node"),
     "server plain": (None, USER.credentials(), "does not speak TLS"),
@@ -117,7 +117,7 @@ async def test_failed_handshake_is_a_definite_error_that_names_its_cause(
     async with serving(server, own) as address:
         error = await error_of_write(client, address, credentials)
     assert words.lower() in str(error).lower()
-    assert "Check that the nodes run" not in str(error)
+    assert "Check that the nodes are running" not in str(error)
     assert (error.reason, error.definite) == (CONNECT_FAILED, True)
 
 

@@ -57,8 +57,8 @@ class Consumer:
         self._key = rng.choice((None, None, None, b"s0", b"m1"))
         self._prefix = rng.choice(PREFIXES)
         self.options: dict[str, Any] = {"key": self._key} if self._key else {"prefix": self._prefix}
-        self.options |= {name: rng.random() < 0.5 for name in ("snapshot", "superseded")}
-        self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "previous": True}
+        self.options |= {name: rng.random() < 0.5 for name in ("snapshot", "include_superseded")}
+        self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "with_previous": True}
         self._is_eventual = self.options["consistency"] == "eventual"
         self._least = {} if self._is_eventual else newest(world)
         self.at: dict[Shard, At] = {}
@@ -71,7 +71,7 @@ class Consumer:
 
     def _wants(self, one: Written) -> bool:
         if one.kind == "superseded":
-            return self._has(one.key) and (self._is_eventual or self.options["superseded"])
+            return self._has(one.key) and (self._is_eventual or self.options["include_superseded"])
         return self._has(one.key) and (
             one.kind == "put" or one.before is not None or (self._is_eventual and one.is_eventual)
         )

@@ -65,7 +65,7 @@ async def test_gate_full_lets_in_whoever_waited_first_or_nobody_after_the_deadli
 async def test_run_body_of_asyncio_refuses_what_is_no_async_function() -> None:
     """A plain function would have run outside of what is awaited."""
     for body in (lambda t: None, 5):
-        with pytest.raises(InvalidArgument, match="not an async function"):
+        with pytest.raises(InvalidArgument, match="expected an async function"):
             await backend.run_body(body, None)  # type: ignore[arg-type]
 
 
@@ -75,7 +75,7 @@ def test_run_body_of_threads_refuses_an_async_function() -> None:
     async def body(t: object) -> None:
         """Never awaited."""
 
-    with pytest.raises(InvalidArgument, match="not a plain function"):
+    with pytest.raises(InvalidArgument, match="expected a regular function"):
         sync.run_body(body, None)
 
 

@@ -51,7 +51,7 @@ def test_failure_names_every_address_and_keeps_the_reason_that_all_have() -> Non
     search.on_failure("a", refused(), 0.0)
     assert (search.failure().reason, search.failure().message) == (
         "UNAVAILABLE",
-        "no node answers; a: connection refused; b",
+        "no node responds; a: connection refused; b",
     )
     search.on_failure("b", refused(), 0.0)
     assert search.failure().reason == CONNECT_FAILED

@@ -362,10 +362,10 @@ async def test_party_that_was_counted_passes_although_its_ticket_is_lost(
 async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A try raises the error itself, because False would claim that the lock is held."""
     cluster.nodes["n1"].kill()
-    with pytest.raises(errors.DeadlineExceeded, match="no answer in time"):
+    with pytest.raises(errors.DeadlineExceeded, match="no response before the deadline"):
         await kv.lock("job").acquire(blocking=False)
     began = cluster.loop.now
-    with pytest.raises(LockTimeout, match="the cluster did not answer"):
+    with pytest.raises(LockTimeout, match="the cluster did not respond"):
         await kv.lock("job", wait_timeout=2).__aenter__()
     assert 2 <= cluster.loop.now - began < 3.1
 

@@ -155,7 +155,7 @@ async def test_barrier_lets_whole_parties_pass_round_after_round(
 
 
 @pytest.mark.parametrize(
-    "options", [{"name": "a}b"}, {"ttl": 1}, {"limit": 0}, {"timeout": -1}, {"on_loss": "ignore"}]
+    "options", [{"name": "a}b"}, {"ttl": 1}, {"lock_delay": -1}, {"wait_timeout": -1}, {"on_loss": "ignore"}]
 )
 @on_simulated_cluster(nodes=1)
 async def test_lock_with_wrong_arguments_names_the_field(

@@ -205,8 +205,8 @@ async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedClust
     [
         {},
         {"key": "k", "prefix": "k"},
-        {"key": "k", "only": "gone"},
-        {"key": "k", "resume": b"\xff"},
+        {"key": "k", "kinds": "gone"},
+        {"key": "k", "resume_token": b"\xff"},
         {"key": "k", "max_staleness": 0.1},
     ],
 )
