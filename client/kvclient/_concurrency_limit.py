@@ -86,7 +86,7 @@ class AdaptiveLimit:
         return len(self._waiting)
 
     def enter(self, permit: Permit, now: float) -> bool:
-        """Queue a permit. Return False if so many are ahead that calling `admit` now would be useless."""
+        """Queue a permit. Return False if the queue is too long for `admit` to reach it now."""
         while self._permits and (first := next(iter(self._permits))).deadline + RECLAIM_S < now:
             # The permit has leaked, because a signal handler raised before its caller could release it.
             self.leave(first)

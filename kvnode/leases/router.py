@@ -14,10 +14,12 @@ from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
-from kvnode.observability.stages import COLLECT, REPLY, WAL_QUEUE
-from kvnode.routing.context import RequestContext
+from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
 from kvnode.routing.router import STRONG, Router
+from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
+from kvnode.shard.apply_result import Granted
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 
@@ -30,10 +32,11 @@ Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 class LeaseRouter:
     """All of them may be asked again, whatever became of the first attempt."""
 
-    def __init__(self, router: Router, timekeeper: Lessor, clock_drift_max: float) -> None:
+    def __init__(self, router: Router, timekeeper: Lessor, space: Space, clock_drift_max: float) -> None:
         self._router = router
         self._local = router.local
         self._timekeeper = timekeeper
+        self._space = space
         self._drift = clock_drift_max
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
@@ -49,7 +52,7 @@ class LeaseRouter:
         self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
     ) -> list[T]:
         if len(requests) > 1:
-            context.timeline.enter(COLLECT)
+            context.timeline.enter(SHARD_READS)
             context = context.untimed()
         parts = [self._at_leader(shard, serve, request, context) for shard, request in requests.items()]
         # A failure waits for the other parts, because the request counts against its caller's limit only until it returns.
@@ -70,10 +73,11 @@ class LeaseRouter:
         count = len(replica.machine.expiry.leases.living) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
-        lease: Any = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        granted = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        assert isinstance(granted, Granted)
         served = self._local.served(replica, STRONG, b"")
         return kv_pb2.GrantResponse(
-            lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
+            lease=granted.lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
         )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
@@ -141,8 +145,7 @@ class LeaseRouter:
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
         """Wait while more deletes could make the next flush too large to fit. Raise `Overloaded` near the deadline."""
-        space = self._local.intake.space
-        while space is not None and space.is_flush_behind():
+        while self._space.is_flush_behind():
             if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
                 raise Overloaded(
                     f"{self._router.me} is short of space, and must flush before it revokes a lease; try again"

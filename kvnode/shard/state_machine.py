@@ -1,13 +1,19 @@
-"""What a committed entry does to a shard: committed command -> writes + result.
+"""The replicated state machine of a shard, which applies committed log entries to the shard's rows.
 
-Owns the meaning of every command. Deterministic: the same entries give the same rows, results and
-`state_hash` on every replica (invariant 13); it reads no clock, the time of an entry is in the entry.
+`COMMANDS` lists the handler of each command, and `row_layout` describes the rows. Applying is deterministic:
+the same entries produce the same rows, results and `state_hash` on every replica (invariant 13). The state
+machine reads no clock, because each entry carries its own time.
 """
 
 from __future__ import annotations
 
 import struct
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final
+
+import xxhash
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.lease_ids import OWNER_MAX
@@ -15,6 +21,7 @@ from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import (
     CompareFailed,
+    DamagedRow,
     InvalidRequest,
     KvnodeError,
     LeaseEnded,
@@ -24,36 +31,296 @@ from kvnode.errors import (
 )
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
-from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
+from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
+from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, decode_write, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import ApplyResult, Decision, Expired
-from kvnode.shard.client_sessions import CompareFailure, RequestId, Result, WriteResult
+from kvnode.shard.apply_result import ApplyResult, Decision, Expired, Granted, Retired, Sequenced
+from kvnode.shard.blocked_writes import BlockedWrites
+from kvnode.shard.client_sessions import (
+    ClientSessions,
+    CompareFailure,
+    RequestId,
+    Result,
+    TxnResult,
+    WriteResult,
+)
 from kvnode.shard.counters import changed
 from kvnode.shard.evaluate import Operations, ReadSet, check_puts, effects_of, locks_of
-from kvnode.shard.event_buffer import Source
-from kvnode.shard.expiry import Due
+from kvnode.shard.event_buffer import EventBuffer, Source
+from kvnode.shard.expiry import Due, Expiry
 from kvnode.shard.leases import lease_id
-from kvnode.shard.state import HISTORY, WAITING, State
-from kvnode.shard.superseded import Settled, SupersededRecord
-from kvnode.shard.transaction_table import AlreadyResolved, Locked, Prepared, TxnOutcome, Vote
-from kvnode.shard.version import Version, encode_version
-from kvnode.types import Entry, Hlc, Index, Origin
+from kvnode.shard.placement import MapChanged, PlacementState, Table
+from kvnode.shard.row_validation import HORIZON_FIELDS, META_FIELDS, readable
+from kvnode.shard.sequences import Sequences, sequential_key
+from kvnode.shard.state import (
+    CLIENT,
+    DATA,
+    ENDED,
+    HISTORY,
+    HORIZONS,
+    META,
+    PREPARED,
+    SUPERSEDED,
+    TOMBSTONE,
+    WAITING,
+    Position,
+)
+from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
+from kvnode.shard.transaction_table import (
+    AlreadyResolved,
+    Locked,
+    Prepared,
+    TransactionTable,
+    TxnOutcome,
+    Vote,
+)
+from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.types import Entry, Hlc, Index, Origin, Term
 
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
+_hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 Command = kv.PutCommand | Sequencing | replication_pb2.Command
 
 
-class StateMachine(State):
-    """Feed with `apply`, entry by entry."""
+class StateMachine:
+    """The replicated state of one shard, stored in a `Table`. `apply` advances it by one entry."""
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+        self.transactions = TransactionTable()
+        self.events = EventBuffer()
+        self.reload()
+
+    @readable("the stored state of a shard")
+    def reload(self) -> None:
+        """Load the in-memory state from the table, as of its last freeze or an installed snapshot."""
+        self.applied: Index = 0
+        self.applied_term: Term = 0
+        self.torn_by: DamagedRow | None = None
+        """The corrupt row that left an entry half applied.
+
+        While this is set, nothing is read, applied or flushed. Only a snapshot clears it.
+        """
+        self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
+        self.sequenced = Watermarks()
+        self.settled: list[Settled] = []
+        """The traced or superseded eventual writes that were applied since the last `Replica.ready`."""
+        row = self.table.get(META)
+        if row is not None:
+            (
+                self.applied,
+                self.applied_term,
+                self.state_hash,
+                self.horizon,
+                self.superseded_total,
+                self.keys,
+                self.tombstones,
+            ) = META_FIELDS.unpack_from(row)
+            self.sequenced = decode_watermarks(row[META_FIELDS.size :])
+        self.events.reset(self.applied)
+        history = self.table.get(HISTORY)
+        self.history: Hlc = _U64.unpack(history)[0] if history else 0
+        """Identifies the shard's history. It is equal on all replicas, and differs in a recreated cluster.
+
+        It is 0 until the first entry is applied.
+        """
+        self.place = PlacementState(self.table)
+        self.expiry = Expiry(self.table)
+        self.sequences = Sequences(self.table, DATA)
+        self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
+        self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
+        """The origin, sequence number, revision and key of recently applied eventual writes.
+
+        This serves status queries only and is not replicated state.
+        """
+        for value in self._rows(SUPERSEDED):
+            record = decode_superseded(value)
+            self.superseded[record.origin, record.sequence] = record
+        horizons = self.table.get(HORIZONS)
+        session_horizon, session_time, horizon, ends = (
+            HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
+        )
+        self.clients = ClientSessions()
+        self.clients.restore(self._rows(CLIENT), session_horizon, session_time)
+        # Count the reload as a release, so that lock waiters check again. The new rows may have resolved
+        # their transaction.
+        self.transactions = TransactionTable(releases=self.transactions.releases + 1)
+        self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
+        self.waiting = BlockedWrites()
+        for key, row in self.table.scan(WAITING, _after(WAITING)):
+            self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
+
+    def _rows(self, prefix: bytes) -> Iterator[bytes]:
+        return (row for _, row in self.table.scan(prefix, _after(prefix)))
+
+    @staticmethod
+    @readable("the stored position of a shard")
+    def position(meta_row: bytes | None) -> Position:
+        """Return the log position stored in a META row, or (0, 0) if there is no row."""
+        return Position(0, 0) if meta_row is None else Position(*META_FIELDS.unpack_from(meta_row)[:2])
+
+    def before_freeze(self) -> None:
+        """Write the in-memory state to the table, so that it is flushed atomically with the applied rows."""
+        meta = META_FIELDS.pack(
+            self.applied,
+            self.applied_term,
+            self.state_hash,
+            self.horizon,
+            self.superseded_total,
+            self.keys,
+            self.tombstones,
+        )
+        self.table.put(META, meta + self.sequenced.encode())
+        self.expiry.before_freeze()
+        clients = self.clients
+        transactions = self.transactions
+        horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
+        if any(horizons):
+            self.table.put(HORIZONS, HORIZON_FIELDS.pack(*horizons))
+        for name, row in clients.rows_due():
+            self._put_or_delete(CLIENT + name, row)
+        for txn, row in transactions.prepared_rows_due():
+            self._put_or_delete(PREPARED + _U64.pack(txn.start) + txn.id, row)
+        for number, row in transactions.ended_rows_due():
+            self._put_or_delete(ENDED + _U64.pack(number), row)
+
+    def _put_or_delete(self, key: bytes, row: bytes | None) -> None:
+        if row is None:
+            self.table.delete(key)
+        else:
+            self.table.put(key, row)
+
+    # ---- reading -------------------------------------------------------------------------------------------
+
+    def place_of(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
+        """Return the revision and key of a recently applied eventual write, or (0, b"") if it is not found.
+
+        A linear search suffices, because queries are rare and mostly concern the latest writes.
+        """
+        for placed in reversed(self.placed):
+            if placed[1] == sequence and placed[0] == origin:
+                return placed[2], placed[3]
+        return 0, b""
+
+    @property
+    def sequence_suffix(self) -> bytes:
+        """The digits that a sequential put would probably get if it were proposed now."""
+        return sequential_key(b"", self.applied + 1 + self.sequences.offset)
+
+    def version(self, key: bytes) -> Version | None:
+        """Return the key's version, which may be a tombstone, or None if there is none."""
+        self._check_not_corrupt()
+        row = self.table.get(DATA + key)
+        return None if row is None else decode_version(row)
+
+    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
+        """Yield the versions of the keys in [start, end), including tombstones, in either direction."""
+        self._check_not_corrupt()
+        for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
+            yield key[1:], decode_version(row)
+
+    def tear(self, by: DamagedRow) -> None:
+        """Mark the state as corrupt and drop the buffered events, so that watches resume elsewhere."""
+        self.torn_by = by
+        self.events.reset(self.applied)
+
+    def _check_not_corrupt(self) -> None:
+        if self.torn_by is not None:
+            raise DamagedRow(self.torn_by.message, **self.torn_by.metadata)
+
+    # ---- writing -------------------------------------------------------------------------------------------
+
+    def _write(
+        self,
+        index: Index,
+        key: bytes,
+        value: bytes | None,
+        old: Version | None,
+        hlc: Hlc,
+        strong: Index,
+        node: str,
+        incarnation: int,
+        expires: int = 0,
+        lease: int = 0,
+    ) -> None:
+        existed = old is not None and old.value is not None
+        create = old.create_revision if old is not None and existed and value is not None else index
+        number = old.version + 1 if old is not None and existed and value is not None else 1
+        row = encode_version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+        self.expiry.on_write(key, old, expires, lease)
+        self.table.put(DATA + key, row)
+        self.events.add(self.applied + 1, key, row, old if existed else None)
+        self.keys += (value is not None) - existed
+        if value is None:
+            tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key
+            # One entry can write a key twice when it releases writes that a transaction had blocked.
+            self.tombstones += self.table.get(tombstone) is None
+            self.table.put(tombstone, b"")
+        self._mix(key + row)
+
+    def _tombstones(self, up_to: Index) -> Iterator[tuple[bytes, bytes]]:
+        # Start at the GC threshold. Until the next flush, a scan from the beginning would step over every
+        # collected tombstone.
+        return self.table.scan(
+            TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
+        )
+
+    def _collect(self, horizon: Index) -> None:
+        for row_key, _ in list(self._tombstones(horizon)):
+            place = _U64.unpack_from(row_key, 1)[0]
+            key = row_key[9:]
+            self.table.delete(row_key)
+            self.tombstones -= 1
+            version = self.version(key)
+            if version is not None and version.value is None and version.place == place:
+                self.table.delete(DATA + key)
+                self._mix(key)
+        self.horizon = max(self.horizon, horizon)
+
+    def oldest_tombstones(self, count: int, up_to: Index) -> Index:
+        """Return the GC threshold that collects the oldest `count` tombstones up to index `up_to`, or 0 if
+        none.
+        """
+        horizon = 0
+        for row_key, _ in self._tombstones(up_to):
+            horizon = _U64.unpack_from(row_key, 1)[0]
+            count -= 1
+            if count <= 0:
+                break
+        return horizon
+
+    def tombstone_bytes(self) -> int:
+        """Estimate the size of all tombstones from the oldest ones. Each has two rows with its key."""
+        sizes = (
+            [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
+            if self.tombstones
+            else []
+        )
+        return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)
+
+    def _remember_superseded(self, record: SupersededRecord) -> None:
+        self.superseded_total += 1
+        self.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
+        self.superseded[record.origin, record.sequence] = record
+        if len(self.superseded) > limits.SUPERSEDED_KEPT_PER_SHARD:
+            self.superseded.popitem(last=False)
+            self.table.delete(
+                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD)
+            )
+        self._mix(record.key)
+
+    def _mix(self, data: bytes) -> None:
+        self.state_hash = _hash(data, self.state_hash)
+
+    # ---- applying ------------------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> ApplyResult:
-        """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
-        got their place."""
-        invariant(entry.index == self.applied + 1, "entry %s applied behind %s", entry.index, self.applied)
+        """Apply the next entry and return its result."""
+        invariant(entry.index == self.applied + 1, "entry %s applied after %s", entry.index, self.applied)
         put = kv.decode_command(entry.data) if entry.index > 1 else None
         if put is not None:
             result = self._execute_once(entry.index, put, put.request)
@@ -64,8 +331,8 @@ class StateMachine(State):
             if entry.index == 1 or command.begins_history:
                 self.history = command.hlc
                 self.table.put(HISTORY, _U64.pack(self.history))
-            is_named = command.HasField("request") and not command.HasField("decide")
-            result = self._execute_once(entry.index, command, command.request if is_named else None)
+            has_request_id = command.HasField("request") and not command.HasField("decide")
+            result = self._execute_once(entry.index, command, command.request if has_request_id else None)
         self.applied = entry.index
         self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
@@ -79,10 +346,10 @@ class StateMachine(State):
         if known is not None:
             return known.error() if isinstance(known, CompareFailure) else known
         result = self._execute(index, command)
-        # (What was refused may be tried again under the same name.)
+        # Other errors are not recorded, so the client can retry a rejected request with the same id.
         if isinstance(result, CompareFailed):
             self._record(index, request, CompareFailure(int(result.metadata["revision"]), result.message))
-        elif isinstance(result, (WriteResult, bytes)):
+        elif isinstance(result, (WriteResult, TxnResult)):
             self._record(index, request, result)
         return result
 
@@ -95,65 +362,54 @@ class StateMachine(State):
             self.events.source = Source(
                 WRITE, "", "", b"" if command.request is None else command.request.session
             )
-            return self._strong(index, command.hlc, command.key, command.value, None)
+            return self._put_or_delete_key(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
             return self._sequence_all(index, command.hlc, command.writes)
-        operation = command.WhichOneof("operation")
+        operation = command.WhichOneof("operation") or ""
+        invariant(operation in COMMANDS, "entry %s has the unknown operation %r", index, operation)
         writer = command.request.session if command.HasField("request") else b""
         self.events.source = Source(
             TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer
         )
-        if operation == "put":
-            put = command.put
-            expected = put.if_revision if put.HasField("if_revision") else None
-            key = self.sequences.allocate(put.key, index) if put.sequential else put.key
-            result = self._strong(
-                index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
-            )
-            if put.sequential and isinstance(result, WriteResult):
-                result.sequence_offset = self.sequences.offset
-            return result
-        if operation == "delete":
-            delete = command.delete
-            expected = delete.if_revision if delete.HasField("if_revision") else None
-            return self._strong(index, command.hlc, delete.key, None, expected)
-        if operation == "sequence":
-            return self._sequence_all(
-                index, command.hlc, [write_of(write) for write in command.sequence.writes]
-            )
-        if operation == "transact":
-            return self._transact(index, command.hlc, command.transact.part)
-        if operation == "prepare":
-            return self._prepare(index, command.prepare)
-        if operation == "decide":
-            return self._decide(index, command)
-        if operation == "resolve":
-            end, prepared = self.transactions.on_resolve(command.resolve)
-            self._end(index, command.hlc, command.resolve.transaction, end, prepared)
-            return Decision(end)
-        if operation == "grant":
-            return self._grant(index, command.grant)
-        if operation == "revoke":
-            return self._revoke(index, command.revoke.lease)
-        if operation == "expire":
-            return self._expire(index, list(command.expire.renew))
-        if operation == "forget":
-            self.transactions.on_forget(txn_of(one) for one in command.forget.transactions)
-        elif operation == "collect":
-            self._collect(command.collect.horizon)
-        elif operation == "retire":
-            return self.sequenced.retire(Origin(command.retire.node, command.retire.incarnation))
-        elif operation == "configure":
-            self._mix(self.place.configure(command.configure))
-        elif operation == "cluster":
-            changed = self.place.change_map(command.cluster)
-            self._mix(_U64.pack(changed.epoch))
-            return changed
-        else:
-            invariant(operation in ("term_start", "made_up"), f"entry {index}: unknown operation {operation}")
-        return None
+        return COMMANDS[operation](self, index, command)
 
-    def _strong(
+    # ---- maintenance commands ------------------------------------------------------------------------------
+
+    def _on_term_start(self, index: Index, command: replication_pb2.Command) -> None:
+        """Do nothing. The entry exists so that a new leader commits an entry of its own term."""
+
+    def _on_collect(self, index: Index, command: replication_pb2.Command) -> None:
+        self._collect(command.collect.horizon)
+
+    def _on_configure(self, index: Index, command: replication_pb2.Command) -> None:
+        self._mix(self.place.configure(command.configure))
+
+    def _on_cluster(self, index: Index, command: replication_pb2.Command) -> MapChanged:
+        result = self.place.change_map(command.cluster)
+        self._mix(_U64.pack(result.epoch))
+        return result
+
+    # ---- strong writes -------------------------------------------------------------------------------------
+
+    def _on_put(self, index: Index, command: replication_pb2.Command) -> WriteResult | KvnodeError | Locked:
+        put = command.put
+        expected = put.if_revision if put.HasField("if_revision") else None
+        key = self.sequences.allocate(put.key, index) if put.sequential else put.key
+        result = self._put_or_delete_key(
+            index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
+        )
+        if put.sequential and isinstance(result, WriteResult):
+            result.sequence_offset = self.sequences.offset
+        return result
+
+    def _on_delete(
+        self, index: Index, command: replication_pb2.Command
+    ) -> WriteResult | KvnodeError | Locked:
+        delete = command.delete
+        expected = delete.if_revision if delete.HasField("if_revision") else None
+        return self._put_or_delete_key(index, command.hlc, delete.key, None, expected)
+
+    def _put_or_delete_key(
         self,
         index: Index,
         hlc: Hlc,
@@ -195,8 +451,9 @@ class StateMachine(State):
         old: Version | None,
         lifetime: tuple[int, int],
     ) -> None:
-        # Deleting an absent key leaves a tombstone too: an eventual write that has not seen it must not undo it.
-        # Above what it replaces, whatever the clocks said (docs/protocols/eventual.md).
+        # Deleting a missing key also leaves a tombstone, so that an eventual write that has not seen the
+        # delete cannot undo it. The new timestamp exceeds that of the replaced version regardless of clock
+        # skew (docs/protocols/eventual.md).
         self._write(
             revision,
             key,
@@ -210,21 +467,24 @@ class StateMachine(State):
             lifetime[1],
         )
 
-    # ---- leases and expiry ------------------------------------------------------------------------------------------
+    # ---- leases and expiry ---------------------------------------------------------------------------------
 
-    def _grant(self, index: Index, command: replication_pb2.GrantCommand) -> int:
-        lease = lease_id(self.history, index, command.shard, command.owner & OWNER_MAX)
-        self.expiry.leases.grant(lease, command.ttl_ms, self.expiry.age_ms)
-        return lease
+    def _on_grant(self, index: Index, command: replication_pb2.Command) -> Granted:
+        grant = command.grant
+        lease = lease_id(self.history, index, grant.shard, grant.owner & OWNER_MAX)
+        self.expiry.leases.grant(lease, grant.ttl_ms, self.expiry.age_ms)
+        return Granted(lease)
 
-    def _revoke(self, index: Index, lease: int) -> Expired:
+    def _on_revoke(self, index: Index, command: replication_pb2.Command) -> Expired:
+        lease = command.revoke.lease
         unknown = self._unknown_of([lease])
         return Expired(
             unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked))
         )
 
-    def _expire(self, index: Index, renewed: list[int]) -> Expired:
-        """Renewals come first: what has reached the leader in time is not too late."""
+    def _on_expire(self, index: Index, command: replication_pb2.Command) -> Expired:
+        """Renew leases before expiring any, so that a renewal that reached the leader in time counts."""
+        renewed = list(command.expire.renew)
         for lease in renewed:
             self.expiry.leases.renew(lease, self.expiry.age_ms)
         is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
@@ -236,48 +496,55 @@ class StateMachine(State):
     def _delete_due(self, index: Index, due: Due) -> bool:
         for key, cause in due:
             old = self.version(key)
-            invariant(old is not None and old.value is not None, "a key expires that does not exist")
+            invariant(old is not None and old.value is not None, "an expiring key does not exist")
             assert old is not None
             self.events.source = Source(cause)
-            # Right behind what expires: an eventual write that would have replaced that is not superseded by its end.
+            # Order the delete directly after the expiring version. An eventual write that would have replaced
+            # that version is then not superseded by the expiry.
             self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
         self.expiry.expired_total += len(due)
         self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.living)))
         return len(due) == limits.EXPIRE_MAX
 
-    # ---- transactions -----------------------------------------------------------------------------------------------
+    # ---- transactions --------------------------------------------------------------------------------------
 
-    def _transact(
-        self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart
-    ) -> bytes | Locked | KvnodeError:
-        """A transaction inside this shard."""
+    def _on_transact(
+        self, index: Index, command: replication_pb2.Command
+    ) -> TxnResult | Locked | KvnodeError:
+        """Execute a single-shard transaction."""
+        part = command.transact.part
         self.sequences.allocate_all(part, index)
         locked = self._locked(locks_of(part))
         if locked is not None:
             return locked
-        reading = ReadSet(self)
+        reads = ReadSet(self)
         try:
-            succeeded = reading.matches(part.compare, part.then)
+            succeeded = reads.matches(part.compare, part.then)
             branch = part.then if succeeded else part.otherwise
             check_puts(branch, self)
-            results = reading.results(branch, index)
+            results = reads.results(branch, index)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
-        self._take_effect(branch, index, index, hlc)
+        self._apply_branch(branch, index, index, command.hlc)
         read_at = [kv_pb2.SessionPosition(revision=index)]  # The router adds the shard's number.
-        return kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at).SerializeToString()
+        response = kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at)
+        return TxnResult(response.SerializeToString())
 
-    def _take_effect(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
+    def _apply_branch(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
         for key, value, old, lifetime in list(effects_of(branch, self)):
             self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
-    def _prepare(
-        self, index: Index, command: replication_pb2.PrepareCommand
+    def _on_prepare(
+        self, index: Index, command: replication_pb2.Command
     ) -> Vote | AlreadyResolved | Locked | KvnodeError:
-        """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
+        """Run phase one of two-phase commit: take the locks and vote yes, or reject the transaction.
+
+        While the locks are held, a repeated prepare returns the same vote.
+        """
         transactions = self.transactions
-        txn = txn_of(command.transaction)
-        part = command.part
+        prepare = command.prepare
+        txn = txn_of(prepare.transaction)
+        part = prepare.part
         known = transactions.prepared.get(txn)
         end = transactions.end_of(txn)
         if end is not None:
@@ -285,37 +552,41 @@ class StateMachine(State):
         if known is None:
             self.sequences.allocate_all(part, index)
         else:
-            part = known.command.part  # Its sequential keys have their names already.
+            part = known.command.part  # The stored part already has the full names of its sequential keys.
         wanted = locks_of(part)
         locked = self._locked(wanted) if known is None else None
         if locked is not None:
             return locked
         if known is None and transactions.is_full:
             return Overloaded(
-                f"{len(transactions.prepared)} transactions are prepared in the shard already; try again"
+                f"the shard already has {len(transactions.prepared)} prepared transactions; try again"
             )
         if known is None and any(map(wanted.cover, self.expiry.overdue())):
-            # Else transactions that follow each other closely would keep it locked, and alive.
-            return Overloaded("a key of the transaction has expired, and is about to be deleted; try again")
+            # Otherwise back-to-back transactions could keep an expired key locked, and so alive,
+            # indefinitely.
+            return Overloaded("a key of the transaction has expired and is about to be deleted; try again")
         if known is not None:
             index = known.index
-        reading = ReadSet(self)
+        reads = ReadSet(self)
         try:
-            matched = reading.matches(part.compare, part.then) if known is None else known.matched
-            then = reading.results(part.then, index) if matched else []
-            vote = Vote(index, matched, then, reading.results(part.otherwise, index))
+            matched = reads.matches(part.compare, part.then) if known is None else known.matched
+            then = reads.results(part.then, index) if matched else []
+            vote = Vote(index, matched, then, reads.results(part.otherwise, index))
             if known is None:
                 check_puts(part.then if matched else [], self)
                 check_puts(part.otherwise, self)
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         if known is None:
-            transactions.on_prepare(command, index, matched, wanted)
+            transactions.on_prepare(prepare, index, matched, wanted)
             self._mix(txn.id)
         return vote
 
-    def _decide(self, index: Index, command: replication_pb2.Command) -> Decision:
-        """In the anchor's log: the decision, unless there is one. The client's request is executed here, at most once."""
+    def _on_decide(self, index: Index, command: replication_pb2.Command) -> Decision:
+        """Record the anchor's decision unless there already is one.
+
+        This executes the client's request at most once.
+        """
         decide = command.decide
         txn = txn_of(decide.transaction)
         if self.transactions.is_forgotten(txn):
@@ -327,15 +598,25 @@ class StateMachine(State):
                 decide.commit = False
         end, prepared = self.transactions.on_decide(decide, command.hlc)
         if end.committed and prepared is not None and command.HasField("request"):
-            self._record(index, command.request, decide.response)
+            self._record(index, command.request, TxnResult(decide.response))
         self._end(index, command.hlc, decide.transaction, end, prepared)
-        if known is None or isinstance(known, bytes):
-            return Decision(end, executed=known)
+        if known is None:
+            return Decision(end)
+        if isinstance(known, TxnResult):
+            return Decision(end, executed=known.response)
         if isinstance(known, SessionExpired):
             return Decision(end, refused=known)
         return Decision(
             end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction")
         )
+
+    def _on_resolve(self, index: Index, command: replication_pb2.Command) -> Decision:
+        end, prepared = self.transactions.on_resolve(command.resolve)
+        self._end(index, command.hlc, command.resolve.transaction, end, prepared)
+        return Decision(end)
+
+    def _on_forget(self, index: Index, command: replication_pb2.Command) -> None:
+        self.transactions.on_forget([txn_of(transaction) for transaction in command.forget.transactions])
 
     def _end(
         self,
@@ -345,14 +626,16 @@ class StateMachine(State):
         end: TxnOutcome,
         prepared: Prepared | None,
     ) -> None:
-        """Phase two: the writes take effect or not, and what waited for the locks goes on."""
+        """Run phase two: apply the writes if the transaction committed, then apply the writes that it
+        blocked.
+        """
         self._mix(transaction.id + bytes([end.committed]))
         if prepared is None:
             return
         if end.committed:
             part = prepared.command.part
             self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
-            self._take_effect(
+            self._apply_branch(
                 part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at
             )
         released = locks_of(prepared.command.part) if self.waiting else Locks()
@@ -365,34 +648,52 @@ class StateMachine(State):
             self._separate_revisions(first_event)
 
     def _separate_revisions(self, first_event: int) -> None:
-        """Give each value its own revision where this entry has applied several eventual writes to one key (invariant 30).
+        """Give each value its own revision if this entry applied several eventual writes to one key
+        (invariant 30).
 
-        The last value keeps the entry's index, which is the stored revision. The values before it exist only in events and in
-        the answers of `KV.Operation`, and get the indexes just below. Those are unused for the key, because each of the writes
-        was sequenced by an entry of its own while the key was locked.
+        The last value keeps the entry's index, which is the stored revision. The earlier values exist only in
+        events and in responses of `KV.Operation`, and get the indexes just below. The key has not used those
+        indexes, because each of the writes was sequenced by a separate entry while the key was locked.
         """
         revisions = self.events.separate_revisions(first_event)
         for back in range(1, min(len(revisions), len(self.placed)) + 1):
             origin, sequence, _, key = self.placed[-back]
             self.placed[-back] = (origin, sequence, revisions[-back], key)
 
-    # ---- eventual writes --------------------------------------------------------------------------------------------
+    # ---- eventual writes -----------------------------------------------------------------------------------
 
-    def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> list[tuple[Origin, int]]:
-        """Answers how far each origin's writes in it go."""
+    def _on_retire(self, index: Index, command: replication_pb2.Command) -> Retired:
+        last = Origin(command.retire.node, command.retire.incarnation)
+        self.sequenced.retire(last)
+        return Retired(last)
+
+    def _on_sequence(self, index: Index, command: replication_pb2.Command) -> Sequenced:
+        return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
+
+    def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> Sequenced:
+        """Sequence the writes of one entry."""
         reached: dict[Origin, int] = {}
         for write in writes:
             reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
-        return list(reached.items())
+        return Sequenced(reached)
 
     def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
-        """An eventual write gets its place: here, or where the transaction ends that has its key locked."""
+        """Apply an eventual write, or block it if its key is locked.
+
+        Skip duplicates. Return its sequence number.
+        """
         origin = write.origin
         sequence = write.sequence
         expected = self.sequenced[origin] + 1
         if sequence < expected:
             return sequence
-        invariant(sequence == expected, "eventual write %s %s where %s was due", origin, sequence, expected)
+        invariant(
+            sequence == expected,
+            "eventual write %s %s is out of order, expected %s",
+            origin,
+            sequence,
+            expected,
+        )
         self.sequenced[origin] = sequence
         if self.transactions.locks and self.transactions.locks.is_locked(write.key):
             number = self.waiting.add(write)
@@ -408,12 +709,12 @@ class StateMachine(State):
         sequence = write.sequence
         old = self.version(key)
         self.events.source = source_of(write)
-        # A stamp from a clock far ahead counts as the leader's time plus the tolerated skew.
+        # Clamp a timestamp from a fast clock to the leader's time plus the maximum clock skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
         adds = write.adds
         if old is not None and (adds or base >= old.place or origin == (old.node, old.incarnation)):
-            # It had seen what it replaces, or its own origin wrote that before it: above it, whatever the clocks said. (An
-            # increment keeps what it finds.)
+            # The write is an increment, or its origin had seen or written the old version. It is therefore
+            # ordered after that version regardless of clock skew.
             hlc = max(hlc, old.hlc + 1)
         value = changed(old, write.change)
         lost: Superseded | None
@@ -441,8 +742,33 @@ class StateMachine(State):
                 self.placed.popleft()
 
 
+COMMANDS: Final[dict[str, Callable[[StateMachine, Index, replication_pb2.Command], ApplyResult]]] = {
+    "term_start": StateMachine._on_term_start,
+    "collect": StateMachine._on_collect,
+    "configure": StateMachine._on_configure,
+    "cluster": StateMachine._on_cluster,
+    "put": StateMachine._on_put,
+    "delete": StateMachine._on_delete,
+    "grant": StateMachine._on_grant,
+    "revoke": StateMachine._on_revoke,
+    "expire": StateMachine._on_expire,
+    "transact": StateMachine._on_transact,
+    "prepare": StateMachine._on_prepare,
+    "decide": StateMachine._on_decide,
+    "resolve": StateMachine._on_resolve,
+    "forget": StateMachine._on_forget,
+    "sequence": StateMachine._on_sequence,
+    "retire": StateMachine._on_retire,
+}
+"""The handler of each operation of `replication_pb2.Command`. Any other operation violates an invariant."""
+
+
+def _after(prefix: bytes) -> bytes:
+    return bytes([prefix[0] + 1])
+
+
 def source_of(write: Write) -> Source:
-    """What the events of an eventual write say of it."""
+    """Return the event source for an eventual write."""
     return Source(
         EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent
     )

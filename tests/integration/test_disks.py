@@ -217,7 +217,7 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
     with _put_aside(n3.data_path):
         try:
             await asyncio.to_thread(cluster.start, "n2")
-            with pytest.raises(PlaygroundError, match="n3 runs, and waits"):
+            with pytest.raises(PlaygroundError, match="n3 is running but not ready"):
                 await asyncio.to_thread(cluster.start, "n3")
             # n3 gives another reason for waiting until n2 has answered it.
             reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
@@ -273,7 +273,7 @@ async def test_damaged_log_is_refused_with_file_and_offset_while_the_others_go_o
             assert code == exit_codes.UNUSABLE_DATA, said
             event = next(line for line in map(json.loads, said.splitlines()) if line["level"] == "critical")
             assert segment.name in event["error"]
-            place = int(event["error"].split("damaged at byte ")[1].split(":")[0])
+            place = int(event["error"].split("corrupt at byte ")[1].split(":")[0])
             assert place <= offset
             assert "Nothing was changed" in event["error"]
             assert segment.read_bytes() == damaged

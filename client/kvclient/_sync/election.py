@@ -70,7 +70,7 @@ class Election:
         return lock
 
     def resign(self) -> None:
-        """Give up the leadership. This does nothing if this candidate is not the leader."""
+        """Release the leadership. This does nothing if this candidate is not the leader."""
         lock = self._leadership
         self._leadership = None
         if lock is not None:
