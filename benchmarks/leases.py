@@ -89,7 +89,7 @@ async def redis_locker(stack: AsyncExitStack) -> Locker:
     stack.callback(server.terminate)
     await server.stdout.readuntil(b"Ready to accept")
     client = await stack.enter_async_context(redis.asyncio.Redis(host="127.0.0.1", port=port))
-    return lambda contender: client.lock("job", wait_timeout=15)
+    return lambda contender: client.lock("job", timeout=15)
 
 
 async def hand_over(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:

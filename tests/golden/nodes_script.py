@@ -131,7 +131,7 @@ class ScriptNodes(ExitStack):
         self._run(
             self._kv.txn()
             .then(*(Put(*one.split("=")) if "=" in one else Delete(one) for one in writes))
-            .run()
+            .commit()
         )
 
     def do_accept(self, name: str, key: str, value: str) -> None:

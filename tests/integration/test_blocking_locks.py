@@ -178,8 +178,8 @@ def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(
         kv.put(f"leased/{number}", "", lease=lease)
     standby = kv.lock("standby", ttl=5)
     with ThreadPoolExecutor(2) as pool:
-        waiting = pool.submit(standby.acquire, timeout=90)
-        party = pool.submit(kv.barrier, "standby", 2, ttl=5, timeout=90)
+        waiting = pool.submit(standby.acquire, wait_timeout=90)
+        party = pool.submit(kv.barrier, "standby", 2, ttl=5, wait_timeout=90)
         harness.until(
             lambda: len(kv.lock_queue("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/")
         )

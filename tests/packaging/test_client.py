@@ -36,7 +36,7 @@ import kvclient
 async def main():
     async with kvclient.connect(sys.argv[1]) as kv:
         await kv.put("greeting", "hello")
-        sold = await kv.txn().if_(kvclient.Key("greeting").value == "hello").then(kvclient.Put("sold", "yes")).run()
+        sold = await kv.txn().if_(kvclient.Key("greeting").value == "hello").then(kvclient.Put("sold", "yes")).commit()
         await kv.put("clicks", "1", consistency="eventual")
         found = [item.key async for item in kv.range(prefix="", consistency="strong")]
         print((await kv.get("greeting")).text, sold.succeeded, b"sold" in found)

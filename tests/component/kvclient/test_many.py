@@ -76,7 +76,7 @@ async def test_put_many_wrong_item_or_broken_source_all_before_it_is_written(clu
         with pytest.raises(ZeroDivisionError):
             await kv.put_many(breaks_off())
         assert await kv.count(prefix="k") == 3
-        with pytest.raises(errors.InvalidArgument, match="items: is int"):
+        with pytest.raises(errors.InvalidArgument, match=r"items: expected .*, got int"):
             await kv.put_many(7)  # type: ignore[arg-type]
 
 
@@ -131,11 +131,9 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
         for wrong in (
             {"prefix": ""},
             {"prefix": "o", "all_keys": True},
-            {"all_keys": True},
-            {"prefix": "o", "if_revision": 1},
         ):
             with pytest.raises(errors.InvalidArgument, match="prefix"):
-                await kv.delete(**wrong)  # type: ignore[call-overload]
+                await kv.delete_prefix(**wrong)
         with pytest.raises(errors.InvalidArgument, match="prefix"):
             await kv.delete_prefix(None, all_keys=True)  # type: ignore[arg-type]
         assert await kv.delete_prefix("", all_keys=True) == 1
@@ -163,7 +161,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
             with pytest.raises(errors.InvalidJson, match="key 'plain': the value is not valid JSON"):
                 value.json()
         for wrong in (datetime.date(2026, 1, 1), float("nan"), {"\ud800"}):
-            with pytest.raises(errors.InvalidArgument, match="json: cannot be written"):
+            with pytest.raises(errors.InvalidArgument, match="json: cannot be encoded"):
                 await kv.put("k", json=wrong)
         for arguments in ({}, {"value": "x", "json": "x"}):
             with pytest.raises(errors.InvalidArgument, match="value: is "):

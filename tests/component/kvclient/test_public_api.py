@@ -25,7 +25,9 @@ MEMBERS = [
     for base in cls.__mro__
     if base.__module__.startswith("kv")
     for name, member in vars(base).items()
-    if not name.startswith("_") and (inspect.isfunction(member) or isinstance(member, property))
+    if not name.startswith("_")
+    and (inspect.isfunction(member) or isinstance(member, property))
+    and not getattr(member, "__isabstractmethod__", False)
 ]
 
 

@@ -111,7 +111,7 @@ async def test_statistics_of_coalesced_operations_say_how_many_waited_for_how_lo
         await asyncio.gather(*busy, *tasks, return_exceptions=True)
         get, put = kv.statistics().operations
     assert cluster.nodes["n1"].batch_sizes == [4]
-    assert counts(kvclient.Statistics(0, 0, (get, put))) == {
+    assert counts(kvclient.Statistics(since=0, at=0, operations=(get, put))) == {
         ("get", "STRONG"): {"OK": 2},
         ("put", "STRONG"): {"OK": 4, "CancelledError": 1},
     }

@@ -173,7 +173,7 @@ async def test_txn_runs_once_and_takes_only_its_parts(kv: kvclient.AsyncClient) 
     """Misuse names what is wrong."""
     txn = kv.txn().then(Put("k", "1"))
     await txn.commit()
-    with pytest.raises(errors.InvalidArgument, match="build a new one"):
+    with pytest.raises(errors.InvalidArgument, match="build a new transaction"):
         await txn.commit()
     wrong: list[tuple[Any, Any, str]] = [
         (kv.txn().if_, True, "compare"),

@@ -16,7 +16,7 @@ counter_lock = kv.lock(PREFIX)
 def application(environ, start_response):
     """Count the request under the lock, and report the flag. The path /wait/N first waits for N concurrent requests."""
     if environ["PATH_INFO"].startswith("/wait/"):
-        kv.barrier(PREFIX, int(environ["PATH_INFO"].rpartition("/")[2]), timeout=60)
+        kv.barrier(PREFIX, int(environ["PATH_INFO"].rpartition("/")[2]), wait_timeout=60)
     with counter_lock:
         found = kv.get(f"{PREFIX}/count")
         count = int(found.text) + 1 if found else 1

@@ -318,7 +318,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
                 return
             for key, value in wanted.items():
                 t.put(key, value)
-            expected = {key: revision for key, (_, revision) in t._read.items()}
+            expected = {key: found.revision if found else 0 for key, found in t._read.items()}
             record = self.transactions.invoke(self.name, dict(wanted), {}, expected)
             attempts.append((record, t))
             note(record, list(wanted)[-1])
@@ -335,7 +335,10 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         assert transaction.result is not None
         puts = transaction.result.results
         revisions = {key: result.revision for key, result in zip(record.then, puts, strict=True)}  # type: ignore[union-attr]
-        reads = {key: Seen(value, revision) for key, (value, revision) in transaction._read.items()}
+        reads = {
+            key: Seen(bytes_of(found), found.revision if found else 0)
+            for key, found in transaction._read.items()
+        }
         self.transactions.ok(record, reads, revisions)
         self._note(record)
 

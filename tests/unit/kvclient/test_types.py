@@ -6,7 +6,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import Consistency, ReplicaRole, SupersededReason, TxnResult, WriteState
-from kvclient.types import write_status_from
+from kvclient._decoding import write_status_from
 
 
 @pytest.mark.parametrize("kind", [Consistency, WriteState, ReplicaRole, SupersededReason])
@@ -21,7 +21,7 @@ def test_enumeration_members_print_their_names(
 
 
 def test_txn_result_as_a_truth_value_is_whether_it_succeeded() -> None:
-    """`if await kv.txn()….run():` means what it says."""
+    """`if await kv.txn()….commit():` means what it says."""
     assert TxnResult(succeeded=True, results=(), transaction_id="", served=())
     assert not TxnResult(succeeded=False, results=(), transaction_id="", served=())
 

@@ -12,9 +12,9 @@ from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
-async def hold(kv: AsyncClient, seconds: float, **options: Any) -> None:
+async def hold(kv: AsyncClient, seconds: float, limit: int = 1, **options: Any) -> None:
     """The lock "job"."""
-    async with kv.lock("job", ttl=5, **options):
+    async with kv.semaphore("job", limit, ttl=5, **options):
         await asyncio.sleep(seconds)
 
 
@@ -98,7 +98,7 @@ async def test_holder_behind_many_deleted_tickets_is_found(
         for _ in range(12):
             for timeout in (0.25, 0):
                 with pytest.raises(LockTimeout):
-                    await hold(kv, 0, timeout=timeout)
+                    await hold(kv, 0, wait_timeout=timeout)
 
 
 @on_simulated_cluster()

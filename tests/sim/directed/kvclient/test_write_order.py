@@ -45,7 +45,7 @@ async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
     addresses = iter(cluster.config.cluster.members[name] for name in ("n3", "n2"))
     monkeypatch.setattr(bulk, "BATCH_OPERATIONS_MAX", 1)
     with monkeypatch.context() as routing:
-        routing.setattr(kv, "_node_for", lambda *_: next(addresses))
+        routing.setattr(kv._context.router, "node_for", lambda *_: next(addresses))
         if way == "put_many":
             await kv.put_many([("k", "old"), ("k", "new")], consistency="eventual")
         else:
