@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
-from kvclient._requests import Call
+from kvclient._requests import GET_RESERVED, Call
 from kvclient._routing import STALLED_S_MIN
 
 LIMIT_MAX = 1_024
@@ -49,9 +49,13 @@ class Permit:
 
     def __init__(self, calls: Sequence[Call], deadline: float) -> None:
         self.calls = calls
-        self.size = sum(not call.waits_for_reservation for call in calls)
+        self.size = 0
         """The number of its operations that count against the limit."""
-        self.set_deadline(deadline)
+        self.deadline = deadline
+        for call in calls:
+            call.deadline = deadline
+            if call.method is not GET_RESERVED:
+                self.size += 1
         self.is_admitted = False
         self.is_backing_off = False
         self.is_done = False

@@ -6,7 +6,7 @@ Enum numbers that this client does not know become the UNSPECIFIED or NONE membe
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import fields, make_dataclass
+from dataclasses import fields
 from typing import Any, TypeVar
 
 from kvapi.v1 import kv_pb2
@@ -47,12 +47,18 @@ def _fast_constructor(frozen: type[T]) -> Callable[..., T]:
     assignment. This constructor fills a mutable object with the same slots and then changes its class.
     """
     cls: Any = frozen
-
-    def freeze(self: Any) -> None:
-        self.__class__ = frozen
-
     names = [field.name for field in fields(cls)]
-    return make_dataclass(frozen.__name__, names, slots=True, namespace={"__post_init__": freeze})
+    source = [
+        f"def construct({', '.join(names)}):",
+        "    self = Mutable()",
+        *(f"    self.{name} = {name}" for name in names),
+        "    self.__class__ = Frozen",
+        "    return self",
+    ]
+    namespace: dict[str, Any] = {"Mutable": type("Mutable", (), {"__slots__": names}), "Frozen": frozen}
+    exec("\n".join(source), namespace)  # `dataclasses` generates its methods in the same way.
+    constructor: Callable[..., T] = namespace["construct"]
+    return constructor
 
 
 _served = _fast_constructor(Served)

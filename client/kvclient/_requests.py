@@ -147,11 +147,6 @@ class Call:
         self.result: Any = None
         """The response message or the final `KvError`, once the operation has completed."""
 
-    @property
-    def waits_for_reservation(self) -> bool:
-        """True if the node may hold the request until it can reserve the key."""
-        return self.method is GET_RESERVED
-
 
 def get_call(key: StrOrBytes, consistency: Consistency, max_staleness: Duration | None) -> Call:
     raw = key_bytes(key)
@@ -165,7 +160,7 @@ def reserved_get_call(key: bytes, turn: kv_pb2.Turn) -> Call:
     """Build a strong read for a transaction that will compare `key` at its commit."""
     request = kv_pb2.GetRequest(key=key, consistency=int(_STRONG), turn=turn)  # type: ignore[arg-type]
     call = Call(GET_RESERVED if turn.wait or turn.over else GET, request, key, _STRONG, len(key) + 96)
-    call.continues_txn = call.waits_for_reservation
+    call.continues_txn = call.method is GET_RESERVED
     return call
 
 

@@ -46,7 +46,8 @@ class Operations:
         self._context = context
 
     def _execute(self, call: Call, timeout: Duration | None) -> Any:
-        return self._context.execute(call, timeout)
+        until = self._context.until(timeout)
+        return self._context.executor.execute(call, until)
 
     def _execute_many(self, calls: list[Call], timeout: Duration | None) -> list[Any | KvError]:
         return self._context.execute_many(calls, timeout)
