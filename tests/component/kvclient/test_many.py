@@ -164,7 +164,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
             with pytest.raises(errors.InvalidArgument, match="json: cannot be encoded"):
                 await kv.put("k", json=wrong)
         for arguments in ({}, {"value": "x", "json": "x"}):
-            with pytest.raises(errors.InvalidArgument, match="value: is "):
+            with pytest.raises(errors.InvalidArgument, match=r"value: (is missing|cannot be given)"):
                 await kv.put("k", **arguments)
 
 
