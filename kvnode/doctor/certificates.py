@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 
-from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
@@ -29,7 +29,7 @@ def credentials_of(config: Config) -> Credentials:
         credentials.check_transport(config.node.transport)
     except InvalidArgument:
         return PLAIN
-    return peer_credentials(credentials, security) if credentials.authorities else PLAIN
+    return peer_credentials(credentials, security) if credentials.ca_certs else PLAIN
 
 
 def check_certificates(target: Target) -> list[Finding]:
@@ -136,12 +136,10 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
 
 
 def _check_key_types(own: Credentials) -> list[Finding]:
-    key_type = describe_certificates(own.certificate)[0].key_type
+    key_type = describe_certificates(own.cert_chain)[0].key_type
     if key_type not in GRPCIO_KEY_TYPES:
         found = f"{CERTIFICATE} has a key of type {key_type}"
-    elif unsupported := set(issuer_key_types(own.certificate, own.authorities)) - set(
-        GRPCIO_ISSUER_KEY_TYPES
-    ):
+    elif unsupported := set(issuer_key_types(own.cert_chain, own.ca_certs)) - set(GRPCIO_ISSUER_KEY_TYPES):
         found = f"the CA of {CERTIFICATE} has a key of type {min(unsupported)}"
     else:
         return []

@@ -89,7 +89,7 @@ async def ask(
             )
             writer.close()
             step = "connected, but got no kvnode response"
-            if credentials.authorities:
+            if credentials.ca_certs:
                 step += " over TLS with the same CA"
             return await _query_node(address, transport, wall, credentials)
     except TimeoutError:

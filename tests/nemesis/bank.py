@@ -17,6 +17,7 @@ import kvclient
 from kvclient import Get, Key, Put
 from tests.sim.history import Outcome
 from tests.sim.serializability import Seen, Transaction, check_serializability
+from tests.support.values import bytes_of
 
 from .record import History, Op, Recorder
 from .workload import FINAL_TIMEOUT_S, Client, Failure, Rotation, Workload
@@ -84,7 +85,7 @@ class Bank(Workload):
                 more = {"writes": {}, "refused": writes, "reads": _reads(keys, result)}
             return {"found": result.succeeded, "more": more}
 
-        if await self.record_outcome(op, txn.run(timeout=timeout), to_fields) is not None:
+        if await self.record_outcome(op, txn.commit(timeout=timeout), to_fields) is not None:
             self._open.add(bank)
 
     async def _transfer(self, client: Client, bank: int, timeout: float) -> None:
@@ -120,7 +121,7 @@ class Bank(Workload):
                 facts = {"writes": {}, "refused": writes, "reads": _reads((source, target), result)}
             return {"found": result.succeeded, "more": facts}
 
-        await self.record_outcome(op, txn.run(timeout=timeout), to_fields)
+        await self.record_outcome(op, txn.commit(timeout=timeout), to_fields)
 
     async def _transfer_in_body(self, client: Client, bank: int, timeout: float) -> None:
         """Transfer with `run_in_transaction`. Every attempt except the last has definitely failed."""
@@ -135,7 +136,7 @@ class Bank(Workload):
         async def body(t: Any) -> None:
             last[:] = [t]
             attempts.append({"writes": {}, "reads": {}})
-            values = {key: await t.get(key) for key in (source, target)}
+            values = {key: bytes_of(await t.get(key)) for key in (source, target)}
             if None in values.values():
                 return
             texts = {key: value.decode() for key, value in values.items()}
@@ -157,7 +158,7 @@ class Bank(Workload):
         keys = accounts(bank)
         txn = client.kv.txn().then(*(Get(key) for key in keys))
         to_fields = lambda result: {"more": {"writes": {}, "reads": _reads(keys, result)}}  # noqa: E731
-        await self.record_outcome(op, txn.run(timeout=timeout), to_fields, reads=True)
+        await self.record_outcome(op, txn.commit(timeout=timeout), to_fields, reads=True)
         return op
 
     async def finish(self, client: Client) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient import OperationState, errors
+from kvclient import WriteState, errors
 from tests.sim.history import Outcome
 
 from . import check, single_keys
@@ -254,9 +254,7 @@ def test_bank_aborted_attempt_that_took_effect_is_found() -> None:
 # ---- eventual writes ----
 
 
-def eventual_script(
-    state: OperationState = OperationState.APPLIED, shown: str = "b", elsewhere: str = "b"
-) -> Script:
+def eventual_script(state: WriteState = WriteState.APPLIED, shown: str = "b", elsewhere: str = "b") -> Script:
     """Return a history with two acknowledged writes and the final reads of two nodes.
 
     The second write ends in `state`. The nodes return the values `shown` and `elsewhere`.
@@ -291,14 +289,14 @@ def test_valid_eventual_history_passes() -> None:
     ("script", "rule"),
     [
         (
-            lambda: eventual_script(OperationState.PENDING),
+            lambda: eventual_script(WriteState.PENDING),
             "an acknowledged eventual write is applied or superseded",
         ),
         (
-            lambda: eventual_script(OperationState.UNKNOWN),
+            lambda: eventual_script(WriteState.UNKNOWN),
             "an acknowledged eventual write is applied or superseded",
         ),
-        (lambda: eventual_script(OperationState.SUPERSEDED), "a superseded write has no effect"),
+        (lambda: eventual_script(WriteState.SUPERSEDED), "a superseded write has no effect"),
         (lambda: eventual_script(elsewhere="a"), "replicas converge"),
         (lambda: eventual_script(shown="a", elsewhere="a"), "the last state has every applied write"),
         (lambda: eventual_script(shown="c", elsewhere="c"), "a definitely failed write took effect"),
@@ -337,7 +335,7 @@ def test_eventual_earlier_status_counts_if_the_last_is_only_settled() -> None:
 
 
 def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
-    script = eventual_script(OperationState.SUPERSEDED, shown="a", elsewhere="a")
+    script = eventual_script(WriteState.SUPERSEDED, shown="a", elsewhere="a")
     script.op("eventual", "get", "k", "b", found=True, revision=2)
     assert "a superseded write has no effect" in script.rules()
 
@@ -346,7 +344,7 @@ def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
 
 
 def session_script(
-    read: str | None, state: OperationState = OperationState.APPLIED, *, tentative: bool = False
+    read: str | None, state: WriteState = WriteState.APPLIED, *, tentative: bool = False
 ) -> Script:
     """Return a history in which a session writes "a" and "b", reads "b", and then reads `read`."""
     script = Script()
@@ -365,8 +363,8 @@ def session_script(
 def test_valid_session_history_passes() -> None:
     """A session may miss its last write only if that write is reported as superseded."""
     assert session_script("b").rules() == []
-    assert session_script(None, OperationState.SUPERSEDED).rules() == []
-    assert session_script("a", OperationState.SUPERSEDED).rules() == []
+    assert session_script(None, WriteState.SUPERSEDED).rules() == []
+    assert session_script("a", WriteState.SUPERSEDED).rules() == []
 
 
 @pytest.mark.parametrize(

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.serialization import (
 
 import kvclient
 import kvwire
-from kvclient import Credentials, _auth_channel
+from kvclient import Credentials
 from kvclient.errors import InvalidArgument
-from kvcommon import x509
+from kvcommon import auth_channel, x509
 from kvcommon.transport import async_channel
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.tls import Tls
@@ -61,7 +61,7 @@ def test_pem_variants_are_accepted_by_the_sdk_the_node_and_kvwire(form: str, tmp
     for path in NODE.write(tmp_path).iterdir():
         path.write_bytes(FORMS[form](path.read_bytes()))
     read = Credentials.read(tmp_path)
-    assert (read.authorities, read.certificate, read.key) == (AUTHORITY.pem, NODE.pem, NODE.key_pem)
+    assert (read.ca_certs, read.cert_chain, read.private_key) == (AUTHORITY.pem, NODE.pem, NODE.key_pem)
     assert read.renewed() is read
     assert diagnosis(tmp_path) == ""
     kvwire.ssl_channel_credentials(*map(FORMS[form], (AUTHORITY.pem, NODE.key_pem, NODE.pem)))
@@ -86,7 +86,7 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
     bundle = trusted_certificate(AUTHORITY, "300c300a06082b06010505070301")
     bundle += trusted_certificate(Issued("rejected"), "300ca00a06082b06010505070301")
     bundle += trusted_certificate(Issued("mail"), "300c300a06082b06010505070304")
-    assert Credentials(bundle).authorities == AUTHORITY.pem
+    assert Credentials(bundle).ca_certs == AUTHORITY.pem
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
         (
             "tls.crt",
             NODE.key_pem.replace(b"PRIVATE KEY", b"CERTIFICATE"),
-            "tls.crt contains a damaged certificate",
+            "tls.crt contains a corrupt certificate",
         ),
         ("ca.crt", AUTHORITY.pem + AUTHORITY.pem[:200], "ca.crt is truncated"),
     ],
@@ -216,7 +216,7 @@ def test_ca_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> None:
 
 def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
     """Open a channel that reloads its credentials from their directory. It does not connect."""
-    return _auth_channel.authenticated(
+    return auth_channel.authenticated(
         partial(async_channel, transport, "127.0.0.1:9", ()), "127.0.0.1:9", credentials
     )
 
@@ -224,31 +224,31 @@ def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
 def in_use(channel: Any) -> Credentials:
     """Return the credentials of the channel's next call."""
     channel.inner()
-    return _auth_channel.credentials_of(channel)
+    return auth_channel.credentials_of(channel)
 
 
 async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Meanwhile a new token is picked up, and a newly opened channel also gets the last valid certificate."""
-    monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY).write(tmp_path))
     valid = Issued("admin", AUTHORITY)
     early = Issued("admin", AUTHORITY, begins=DAY)
     channel = open_channel(first)
     valid.write(tmp_path)
-    assert in_use(channel).certificate == valid.pem
+    assert in_use(channel).cert_chain == valid.pem
     of_early_root = Issued("admin", Issued("next root", begins=DAY))
     for invalid in (Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY), of_early_root, early):
         invalid.write(tmp_path)
-        assert in_use(channel).certificate == valid.pem
+        assert in_use(channel).cert_chain == valid.pem
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8-sig")
     later = open_channel(first)
-    assert (in_use(later).certificate, in_use(later).token) == (valid.pem, TOKEN)
+    assert (in_use(later).cert_chain, in_use(later).token) == (valid.pem, TOKEN)
     monkeypatch.setattr(
         x509, "datetime", type("Later", (datetime,), {"now": lambda zone: datetime.now(UTC) + 2 * DAY})
     )
-    assert in_use(channel).certificate == early.pem
+    assert in_use(channel).cert_chain == early.pem
     await channel.close()
     await later.close()
 
@@ -256,7 +256,7 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
 async def test_grpcio_client_keeps_its_certificate_if_the_new_key_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_auth_channel, "LOOK_INTERVAL_S", 0)
+    monkeypatch.setattr(auth_channel, "LOOK_INTERVAL_S", 0)
     first = Credentials.read(Issued("admin", AUTHORITY).write(tmp_path))
     channel = open_channel(first, "grpcio")
     Issued("admin", AUTHORITY, "Ed25519").write(tmp_path)

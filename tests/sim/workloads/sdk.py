@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncTransaction, errors
+from kvclient import AsyncOptimisticTransaction, errors
 from kvnode.errors import KvnodeError
 from tests.sim.faults import Faults
 from tests.sim.history import Kind, Operation, Outcome
@@ -22,6 +22,7 @@ from tests.sim.serializability import Seen, Transaction
 from tests.sim.transactions import TransactionWorkload
 from tests.sim.workload import SESSION_KEYS, TIMEOUTS_S, Session, Workload
 from tests.sim.world import World
+from tests.support.values import bytes_of
 
 from .txn import Bank, Counters, Invariant, Transfer
 
@@ -107,7 +108,7 @@ class SdkWorkload:
         """The cluster is well: whatever the SDK has seen, it must find its way. Its client ends with that."""
         started = self.world.loop.time()
         last = ""
-        router = client.kv._router
+        router = client.kv._context.router
         nodes = self.world.config.cluster.members.items()
         alive = [
             address
@@ -251,7 +252,7 @@ def _got(value: Any) -> kv_pb2.GetResponse:
 
 # ---- transactions -------------------------------------------------------------------------------------------------------
 
-Writes = Callable[[AsyncTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
+Writes = Callable[[AsyncOptimisticTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
 
 
 class SdkRecordedClient(SdkClient, RecordedClient):
@@ -279,8 +280,8 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _count(self, counters: Counters) -> None:
         """Both counters, by one more."""
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes]:
-            first, *others = [_number(await t.get(key)) for key in counters.keys]
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes]:
+            first, *others = [_number(bytes_of(await t.get(key))) for key in counters.keys]
             del others  # They are compared when it commits.
             return {key: self.value(first + 1) for key in counters.keys}
 
@@ -291,9 +292,9 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         giver, taker = self.rng.sample(bank.keys, 2)
         amounts: list[int] = []
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes] | None:
-            has = _number(await t.get(giver))
-            taken = _number(await t.get(taker))
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes] | None:
+            has = _number(bytes_of(await t.get(giver)))
+            taken = _number(bytes_of(await t.get(taker)))
             if has <= 0:
                 return None
             amounts.append(self.rng.randint(1, has))
@@ -308,16 +309,16 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _in_transaction(self, writes: Writes, note: Callable[[Transaction, bytes], None]) -> None:
         """Runs `writes` until it commits; `note` learns of every attempt that comes so far as to have something to write."""
         timeout = self.rng.choice((0.5, 2.0, 5.0))
-        attempts: list[tuple[Transaction, AsyncTransaction]] = []
+        attempts: list[tuple[Transaction, AsyncOptimisticTransaction]] = []
 
-        async def body(t: AsyncTransaction) -> None:
+        async def body(t: AsyncOptimisticTransaction) -> None:
             self._lose(attempts)
             wanted = await writes(t)
             if wanted is None:
                 return
             for key, value in wanted.items():
                 t.put(key, value)
-            expected = {key: revision for key, (_, revision) in t._read.items()}
+            expected = {key: found.revision if found else 0 for key, found in t._read.items()}
             record = self.transactions.invoke(self.name, dict(wanted), {}, expected)
             attempts.append((record, t))
             note(record, list(wanted)[-1])
@@ -334,11 +335,14 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         assert transaction.result is not None
         puts = transaction.result.results
         revisions = {key: result.revision for key, result in zip(record.then, puts, strict=True)}  # type: ignore[union-attr]
-        reads = {key: Seen(value, revision) for key, (value, revision) in transaction._read.items()}
+        reads = {
+            key: Seen(bytes_of(found), found.revision if found else 0)
+            for key, found in transaction._read.items()
+        }
         self.transactions.ok(record, reads, revisions)
         self._note(record)
 
-    def _lose(self, attempts: list[tuple[Transaction, AsyncTransaction]]) -> None:
+    def _lose(self, attempts: list[tuple[Transaction, AsyncOptimisticTransaction]]) -> None:
         """The body runs again: the attempt before had a conflict, and nothing of it was written."""
         if attempts and attempts[-1][0].outcome is Outcome.PENDING:
             self.world.counts["SDK transactions run again"] += 1
