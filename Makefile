@@ -178,6 +178,7 @@ lint: setup ## Run the linters, and check the formatting and the import layers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PYTHONPATH=client $(BIN)/lint-imports --no-cache
+	$(BIN)/pydoclint --quiet client/kvclient client/kvcommon
 
 type: setup ## Check types with mypy in strict mode.
 	$(BIN)/mypy

@@ -119,14 +119,14 @@ def test_daemon_of_the_command_is_gone_before_the_next_holder_begins(
     if event == "exit":
         process.stdin.close()
     elif event == "revoke":
-        sync_client.revoke(sync_client.holders(lock.name)[0].lease)
+        sync_client.revoke_lease(sync_client.lock_queue(lock.name)[0].lease)
         process.wait(TIMEOUT_S)  # A revocation frees the lock before the holder can know of it.
     elif event == "kill_supervisor":
         psutil.Process(process.pid).children()[0].kill()
     else:
         send = os.killpg if event.endswith("group") else os.kill
         send(process.pid, signal.SIGKILL if event.startswith("kill") else signal.SIGSTOP)
-    with sync_client.lock(lock.name, timeout=TIMEOUT_S):
+    with sync_client.lock(lock.name, wait_timeout=TIMEOUT_S):
         assert not daemon.is_running()
     process.send_signal(signal.SIGCONT)
     assert process.wait(TIMEOUT_S) == code

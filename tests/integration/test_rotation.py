@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
-from kvclient._auth_channel import LOOK_INTERVAL_S
+from kvcommon.auth_channel import LOOK_INTERVAL_S
 from kvcommon.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -82,7 +82,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                     await after.progress(delay_s=LOOK_INTERVAL_S)
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await health.read()
-                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.key)
+                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.private_key)
                 await await_line(cluster, ["n1"], "tls.key is not the key", wrong_key)
             await kv.put("last", "1")
             assert (await changes.next(20)).key == b"last"

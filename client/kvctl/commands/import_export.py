@@ -92,7 +92,7 @@ def _items(context: Context, prefix: bytes, pause_ms: int) -> Generator[tuple[It
             raise
         with open_client(context) as client:
             yield from (
-                (Item(item.key, item.value, item.ttl), item.lease or 0)
+                (Item(item.key, item.value, item.ttl_remaining), item.lease or 0)
                 for item in client.range(prefix=prefix)
             )
         note(

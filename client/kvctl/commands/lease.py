@@ -29,18 +29,23 @@ def list_(
 ) -> Result:
     """List the active leases with their remaining time and first keys."""
     with open_client(context) as client:
-        found = list(islice(client.leases(), limit + 1))
+        found = list(islice(client.list_leases(), limit + 1))
     data = []
     rows = []
     for lease in found[:limit]:
         keys = [context.encoding.json_field("key", key) for key in lease.keys]
         data.append(
-            {"lease": str(lease.id), "ttl_s": lease.ttl, "ttl_remaining_s": lease.left, "first_keys": keys}
+            {
+                "lease": str(lease.id),
+                "ttl_s": lease.ttl,
+                "ttl_remaining_s": lease.ttl_remaining,
+                "first_keys": keys,
+            }
         )
         shown = " ".join(map(context.encoding.encode, lease.keys[:KEYS_SHOWN])) + " and more" * (
             len(lease.keys) > KEYS_SHOWN
         )
-        rows.append([str(lease.id), duration_text(lease.ttl), duration_text(lease.left), shown])
+        rows.append([str(lease.id), duration_text(lease.ttl), duration_text(lease.ttl_remaining), shown])
     table = Table(["lease", "ttl", "remaining", "keys"], rows, right="ttl remaining", data="keys")
     parts: list[Part] = [table if rows else "no leases"]
     if len(found) > limit:
@@ -59,7 +64,7 @@ def revoke(
     process first. Exits with code 1 if the lease does not exist.
     """
     with open_client(context) as client:
-        if not client.revoke(lease):
+        if not client.revoke_lease(lease):
             raise CliError(
                 ExitCode.NOT_FOUND,
                 "NOT_FOUND",

@@ -228,7 +228,7 @@ def add(
             name: address
         }
         credentials = Credentials.of_environment()
-        has_tls = bool(credentials.authorities)
+        has_tls = bool(credentials.ca_certs)
         text = config_of(
             name,
             topology.cluster_id,

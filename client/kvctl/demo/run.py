@@ -432,7 +432,7 @@ class Demo:
         self.narrator.latencies(rows)
 
 
-def state_name(status: kvclient.OperationResult | None) -> str:
+def state_name(status: kvclient.WriteStatus | None) -> str:
     """Return the name of an eventual write's state, or "UNKNOWN" if no status was received."""
     return status.state.name if status is not None else "UNKNOWN"
 

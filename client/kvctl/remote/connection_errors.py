@@ -77,10 +77,10 @@ def look_at(endpoint: str) -> str | TlsProblem:
     """Return the problem with an endpoint, or "" if a gRPC server accepts the connection."""
     credentials = Credentials.of_environment()
     try:
-        if credentials.authorities and (found := _probe_tls(endpoint, credentials)) is not None:
+        if credentials.ca_certs and (found := _probe_tls(endpoint, credentials)) is not None:
             return found
         if _is_settings(_exchange(endpoint, HTTP_2) or b""):
-            return NO_TLS if credentials.authorities else ""
+            return NO_TLS if credentials.ca_certs else ""
         reply = _exchange(endpoint, HTTP_1)
     except ConnectionRefusedError:
         return REFUSED

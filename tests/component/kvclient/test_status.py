@@ -8,7 +8,7 @@ import pytest
 import kvnode.errors
 from kvapi.v1 import kv_pb2
 from kvclient import errors
-from kvclient._status import Failure, error_from, failure_of_call, failure_of_operation, never_connected
+from kvcommon.status import Failure, error_from, failure_of_call, failure_of_operation, never_connected
 from tests.support.fake_cluster import Refusal
 
 C = grpc.StatusCode
@@ -20,8 +20,8 @@ STRANGER = f"failed to connect to all addresses; last error: UNAVAILABLE: ipv4:{
 TABLE = [
     (C.FAILED_PRECONDITION, "NOT_LEADER", errors.NotLeader, errors.NotLeader, True),
     (C.FAILED_PRECONDITION, "WRONG_SHARD", errors.WrongShard, errors.WrongShard, True),
-    (C.FAILED_PRECONDITION, "SESSION_EXPIRED", errors.SessionExpired, errors.SessionExpired, True),
-    (C.FAILED_PRECONDITION, "SESSION_LOST", errors.SessionLost, errors.SessionLost, True),
+    (C.FAILED_PRECONDITION, "SESSION_EXPIRED", errors.RequestIdExpired, errors.RequestIdExpired, True),
+    (C.FAILED_PRECONDITION, "SESSION_LOST", errors.SessionInvalid, errors.SessionInvalid, True),
     (C.FAILED_PRECONDITION, "CHANGE_REFUSED", errors.KvError, errors.KvError, True),
     (C.FAILED_PRECONDITION, "COMPARE_FAILED", errors.CompareFailed, errors.CompareFailed, True),
     (C.UNAVAILABLE, "NO_LEADER", errors.NoLeader, errors.NoLeader, True),
@@ -33,7 +33,7 @@ TABLE = [
     (C.INVALID_ARGUMENT, "INVALID_ARGUMENT", errors.InvalidArgument, errors.InvalidArgument, True),
     (C.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", errors.DeadlineExceeded, errors.DeadlineExceeded, True),
     (C.OUT_OF_RANGE, "COMPACTED", errors.Compacted, errors.Compacted, True),
-    (C.DATA_LOSS, "CORRUPT", errors.Corrupt, errors.Corrupt, True),
+    (C.DATA_LOSS, "CORRUPT", errors.DataLoss, errors.DataLoss, True),
     (C.PERMISSION_DENIED, "WRONG_CLUSTER", errors.WrongCluster, errors.WrongCluster, True),
     (C.PERMISSION_DENIED, "OLD_COPY", errors.WrongCluster, errors.WrongCluster, True),
     (C.INTERNAL, "INTERNAL", errors.InternalError, errors.OutcomeUnknown, False),
@@ -182,7 +182,7 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         f"key {shown} at node {NODE}: does not exist, not the expected 77 (COMPARE_FAILED). "
     )
     assert text.count(shown) == 1
-    inside = str(errors.Corrupt(f"the record of {key!r} is damaged.", key=key, node=NODE))
+    inside = str(errors.DataLoss(f"the record of {key!r} is damaged.", key=key, node=NODE))
     assert inside.startswith(f"node {NODE}: the record of {shown} is damaged (CORRUPT). ")
     assert str(errors.KvError("broken", key=key)) == f"key {shown}: broken (INTERNAL)."
 
@@ -200,10 +200,10 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         (
             C.UNKNOWN,
             "Stream removed (Deadline Exceeded)",
-            "no answer in time (gRPC: Stream removed (Deadline Exceeded))",
+            "no response before the deadline (gRPC: Stream removed (Deadline Exceeded))",
         ),
-        (C.DEADLINE_EXCEEDED, "Deadline Exceeded", "no answer in time"),
-        (C.DEADLINE_EXCEEDED, "", "no answer in time"),
+        (C.DEADLINE_EXCEEDED, "Deadline Exceeded", "no response before the deadline"),
+        (C.DEADLINE_EXCEEDED, "", "no response before the deadline"),
         (
             C.UNIMPLEMENTED,
             "Method not found!",
@@ -219,7 +219,7 @@ def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, messag
     assert str(read).startswith(f"node {NODE}: {words} (")
     write = error_from(failure, is_write=True, key=None, node=NODE)
     if isinstance(write, errors.OutcomeUnknown):
-        assert write.message == f"the write was sent and its answer is lost: {words}"
+        assert write.message == f"the write was sent but got no response: {words}"
     assert failure_of_call(code, message, Refusal(code, "NO_LEADER").trailing(), NODE).message == message
 
 

@@ -17,10 +17,10 @@ import pytest
 
 import kvwire
 from kvclient import Credentials, KvError
-from kvclient._auth_channel import authenticated
-from kvclient._status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvclient.errors import InvalidArgument
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import ANY_NODE, PLAIN
+from kvcommon.status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvcommon.transport import TRANSPORTS, async_channel
 from kvnode.doctor.probe import ProbeFailure, ask
 from tests.support.pki import DAY, Issued
@@ -45,12 +45,12 @@ FAILURES = {
     "client foreign": (
         NODE,
         Issued("admin", OTHER_AUTHORITY).credentials(AUTHORITY),
-        "does not trust the authority that issued",
+        "does not trust the CA that issued",
     ),
     "client of a namesake": (
         NODE,
         Issued("admin", Issued("authority")).credentials(AUTHORITY),
-        "authority that issued",
+        "CA that issued",
     ),
     "client anonymous": (NODE, Credentials(AUTHORITY.pem), "requires a client certificate"),
     "client plain": (NODE, PLAIN, "if the node requires TLS, give credentials"),
@@ -58,12 +58,12 @@ FAILURES = {
     "server expired": (
         Issued("n1", AUTHORITY, **EXPIRED),
         USER.credentials(),
-        "that of its authority, has expired",
+        "that of its CA, has expired",
     ),
     "server early": (
         Issued("n1", AUTHORITY, begins=DAY),
         USER.credentials(),
-        "that of its authority, is not yet valid",
+        "that of its CA, is not yet valid",
     ),
     "server no node": (USER, USER.credentials(), "not that of the expected node"),
     "server plain": (None, USER.credentials(), "does not speak TLS"),
@@ -117,7 +117,7 @@ async def test_failed_handshake_is_a_definite_error_that_names_its_cause(
     async with serving(server, own) as address:
         error = await error_of_write(client, address, credentials)
     assert message.lower() in str(error).lower()
-    assert "Check that the nodes run" not in str(error)
+    assert "Check that the nodes are running" not in str(error)
     assert (error.reason, error.definite) == (CONNECT_FAILED, True)
 
 
@@ -139,7 +139,7 @@ async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> Non
 async def test_rejected_client_can_still_write_and_then_read_the_alert() -> None:
     """In TLS 1.3 a client writes before it learns of the rejection. A TCP reset would hide the alert."""
     own = FAILURES["client expired"][1]
-    context = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
+    context = kvwire.ssl_channel_credentials(own.ca_certs, own.private_key, own.cert_chain).context
 
     def call(address: str) -> None:
         with context.wrap_socket(
