@@ -137,7 +137,7 @@ class Successor:
             items = iter(lines)
             try:
                 while await client.kv.put_many(
-                    import_export._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))
+                    import_export._next_batch(items), timeout=self._rng.choice((0.05, 0.5, 5.0))
                 ):
                     lines.settle()
                 break
