@@ -46,7 +46,7 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.types import Seconds
 
 CLOSE_MAX: Seconds = 0.5
-"""How long, after the time of grace, handlers may take to end and callers to read what was written."""
+"""The time after the grace period for handlers to finish and for clients to read their last responses."""
 
 
 def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector] = ()) -> Metrics:
@@ -219,11 +219,11 @@ class Server:
         self._reflection.add_to(port.services)
 
     def set_health(self, states: Mapping[str, bool]) -> None:
-        """Sets the health of services by name; "" is the server as a whole."""
+        """Set the health of services by name. The name "" stands for the whole server."""
         self.health.set(states)
 
     async def stop(self, grace: Seconds) -> None:
-        """Refuse new calls, end the streams, and wait up to `grace` + `CLOSE_MAX` for calls in flight."""
+        """Reject new calls, end the streams, and wait up to `grace` + `CLOSE_MAX` for calls in flight."""
         self.health.end()
         self._reflection.end()
         self._peer.end_streams()

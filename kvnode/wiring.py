@@ -432,13 +432,13 @@ def build_serving(
     )
     router = Router(me, core.shard_map, local, transport, detector.routable)
     push_after = config.transactions.push_after_ms / 1000
-    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, transport, now, push_after, env.rng, recorder)
+    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
     calls = RpcInstrumentation(recorder, env.telemetry.tracing)
     watches = WatchManager(
         router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
     )
     lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
-    leases = LeaseRouter(router, lessor, storage.space, config.clock.drift_max)
+    leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
     participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
     return Serving(
@@ -463,7 +463,17 @@ def build_serving(
             rng=env.rng,
         ),
         calls=calls,
-        kv=KvService(router, RangeRouter(router), two_phase.router, leases, watches, calls, admission),
+        kv=KvService(
+            router,
+            local,
+            proposer,
+            RangeRouter(router, local),
+            two_phase.router,
+            leases,
+            watches,
+            calls,
+            admission,
+        ),
     )
 
 

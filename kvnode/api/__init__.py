@@ -1,1 +1,1 @@
-"""Translates gRPC requests and statuses; nothing else knows what a gRPC context is."""
+"""The node's gRPC services, with their authorization, validation and admission control."""

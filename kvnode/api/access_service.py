@@ -1,4 +1,4 @@
-"""`kvapi.v1.Access`: users, roles and tokens."""
+"""Implements the `kvapi.v1.Access` service, which manages users, roles and tokens."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
         self._proposer = proposer
 
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
-        """The caller."""
+        """Return the caller's identity and permissions."""
         caller = CALLER.get()
         rights = caller.rights
         expires_ms = int(caller.expires * 1000) if caller.expires < math.inf else 0
@@ -39,7 +39,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
     async def ListAccess(
         self, request: access_pb2.ListAccessRequest, context: Any
     ) -> access_pb2.ListAccessResponse:
-        """The rules."""
+        """Return all roles, users and tokens, without the tokens' hashes."""
         rules = access_pb2.AccessRules(roles=[ADMIN_ROLE], users=[ADMIN_USER])
         rules.MergeFrom(self._controller.map.access)
         for token in rules.tokens:
@@ -49,7 +49,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
     async def ChangeAccess(
         self, request: access_pb2.ChangeAccessRequest, context: Any
     ) -> access_pb2.ChangeAccessResponse:
-        """Has the leader of shard 0 change them."""
+        """Change the access rules through the leader of shard 0."""
         return await answer(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:

@@ -1,4 +1,4 @@
-"""`kvapi.v1.Backup`."""
+"""Implements the `kvapi.v1.Backup` service, which streams a consistent snapshot of all shards to a client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode.grpc_status import answer
 
 
 class BackupService(backup_pb2_grpc.BackupServicer):
-    """Of one node, which may be any."""
+    """Passes backup requests to the node's `BackupCoordinator`. Any node can serve them."""
 
     def __init__(self, backups: BackupCoordinator) -> None:
         self._backups = backups
@@ -18,23 +18,23 @@ class BackupService(backup_pb2_grpc.BackupServicer):
     async def BeginBackup(
         self, request: backup_pb2.BeginBackupRequest, context: Any
     ) -> backup_pb2.BeginBackupResponse:
-        """Makes a cut."""
+        """Take a consistent snapshot of all shards."""
         return await answer(context, self._backups.begin(request))
 
     async def ReadBackup(
         self, request: backup_pb2.ReadBackupRequest, context: Any
     ) -> backup_pb2.ReadBackupResponse:
-        """Reads on."""
+        """Read the next part of the snapshot."""
         return await answer(context, self._backups.read(request))
 
     async def KeepBackup(
         self, request: backup_pb2.KeepBackupRequest, context: Any
     ) -> backup_pb2.KeepBackupResponse:
-        """Receive a heartbeat of the backup's client."""
+        """Keep the snapshot alive while the client is still reading it."""
         return await answer(context, self._backups.keep(request))
 
     async def EndBackup(
         self, request: backup_pb2.EndBackupRequest, context: Any
     ) -> backup_pb2.EndBackupResponse:
-        """Lets it go."""
+        """Release the snapshot."""
         return await answer(context, self._backups.end(request))

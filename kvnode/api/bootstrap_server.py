@@ -1,5 +1,7 @@
-"""What a node answers that belongs to no cluster yet: who it is, to other nodes, and why it serves nothing, to everybody
-else."""
+"""The server of a node that has not joined a cluster yet.
+
+It answers introductions from other nodes, and rejects all other calls with the reason why it is waiting.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +20,20 @@ from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
 INTRODUCE = PEER_RPCS[members_pb2.IntroduceRequest]
-CALLS_END_WITHIN: Seconds = 0.5
-"""Then they are cancelled. (At once would be an error to grpcio's clients, which write it into their logs.)"""
+STOP_GRACE: Seconds = 0.5
+"""The grace period for calls at shutdown. Immediate cancellation would make grpcio clients log errors."""
 
 
 class BootstrapServer(grpc.GenericRpcHandler):
-    """A server on the node's own address, until the node has something to serve."""
+    """Serves the node's address until the node has bootstrapped or joined a cluster."""
 
     def __init__(
         self, port: Listener, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]
     ) -> None:
-        """`introduce` answers other nodes; `why` says why this one does not serve."""
+        """Register the services.
+
+        `introduce` handles introductions, and `why` returns what the node waits for.
+        """
         self.port = port
         self._introduce = introduce
         self._why = why
@@ -36,38 +41,38 @@ class BootstrapServer(grpc.GenericRpcHandler):
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
         port.services.add_registered_method_handlers(
-            INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._answer)}
+            INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._on_introduce)}
         )
         port.server.add_generic_rpc_handlers((self,))
 
     async def stop(self) -> None:
-        """The address is free again."""
+        """Stop the server and free its address."""
         self._health.end()
-        await self.port.server.stop(CALLS_END_WITHIN)
+        await self.port.server.stop(STOP_GRACE)
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Who answers all other calls."""
-        return grpc.unary_unary_rpc_method_handler(self._refuse)
+        """Return the handler that rejects every method without a registered handler."""
+        return grpc.unary_unary_rpc_method_handler(self._reject)
 
-    async def _answer(self, request: Any, context: Any) -> Any:
+    async def _on_introduce(self, request: Any, context: Any) -> Any:
         try:
             return await self._introduce(request)
         except KvnodeError as error:
             await abort(context, error)
 
-    async def _refuse(self, request: bytes, context: Any) -> bytes:
+    async def _reject(self, request: bytes, context: Any) -> bytes:
         try:
             self.port.guard.identify(
                 context.auth_context(), context.invocation_metadata() or (), context.peer()
             )
             why = self._why()
-        except KvnodeError:  # (It knows no users yet.)
-            why = "it waits to become a member"
+        except KvnodeError:  # The node has no users yet, and unauthenticated clients get no details.
+            why = "it is waiting to join a cluster"
         await abort(
             context,
-            NotAMember(f"this node serves nothing yet: {why}")
+            NotAMember(f"this node is not serving yet: {why}")
             if why
             else Unavailable("this node is starting"),
         )

@@ -1,4 +1,4 @@
-"""`kvapi.v1.Cluster`: what this node knows of the cluster, for operators and SDKs."""
+"""Implements the `kvapi.v1.Cluster` service: topology, status and administration for SDKs and operators."""
 
 from __future__ import annotations
 
@@ -36,83 +36,83 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     diagnostics: DiagnosticsHandlers
 
     async def Locate(self, request: cluster_pb2.LocateRequest, context: Any) -> cluster_pb2.LocateResponse:
-        """Where a key lives."""
+        """Return the shard, leader and replicas of a key."""
         return await self._serve(self.topology.locate, request, context)
 
     async def Topology(
         self, request: cluster_pb2.TopologyRequest, context: Any
     ) -> cluster_pb2.TopologyResponse:
-        """The shard map."""
+        """Return the shard map."""
         return await self._serve(self.topology.topology, request, context)
 
     async def Members(self, request: cluster_pb2.MembersRequest, context: Any) -> cluster_pb2.MembersResponse:
-        """The members."""
+        """Return the members and their liveness."""
         return await self._serve(self.topology.members, request, context)
 
     async def Status(self, request: cluster_pb2.StatusRequest, context: Any) -> cluster_pb2.StatusResponse:
-        """This node."""
+        """Return the status of this node."""
         return await self._serve(self.status.status, request, context)
 
     async def TransferLeadership(
         self, request: cluster_pb2.TransferLeadershipRequest, context: Any
     ) -> cluster_pb2.TransferLeadershipResponse:
-        """Hands a shard over."""
+        """Transfer the leadership of a shard to another replica."""
         return await self._serve(self.shards.transfer_leadership, request, context)
 
     async def Superseded(
         self, request: cluster_pb2.SupersededRequest, context: Any
     ) -> cluster_pb2.SupersededResponse:
-        """Eventual writes without effect."""
+        """List the eventual writes that were superseded."""
         return await self._serve(self.shards.superseded, request, context)
 
     async def Events(self, request: cluster_pb2.EventsRequest, context: Any) -> cluster_pb2.EventsResponse:
-        """The failure detector's record."""
+        """List the recent changes of node states."""
         return await self._serve(self.diagnostics.events, request, context)
 
     async def Transactions(
         self, request: cluster_pb2.TransactionsRequest, context: Any
     ) -> cluster_pb2.TransactionsResponse:
-        """Transactions that this node's replicas know."""
+        """List the transactions that this node's replicas know."""
         return await self._serve(self.transactions.list, request, context)
 
     async def ResolveTransaction(
         self, request: cluster_pb2.ResolveTransactionRequest, context: Any
     ) -> cluster_pb2.ResolveTransactionResponse:
-        """Ends a transaction as its anchor says."""
+        """Resolve a transaction according to its anchor's decision."""
         return await self._serve(self.transactions.resolve, request, context)
 
     async def Stats(
         self, request: observability_pb2.StatsRequest, context: Any
     ) -> observability_pb2.StatsResponse:
-        """This node's metrics."""
+        """Return this node's metrics."""
         return await self._serve(self.diagnostics.stats, request, context)
 
     async def Latency(
         self, request: observability_pb2.LatencyRequest, context: Any
     ) -> observability_pb2.LatencyResponse:
-        """How long requests took here."""
+        """Return this node's latency histograms."""
         return await self._serve(self.diagnostics.latency, request, context)
 
     async def Availability(
         self, request: cluster_pb2.AvailabilityRequest, context: Any
     ) -> cluster_pb2.AvailabilityResponse:
-        """What availability is computed from."""
+        """Return the records from which availability is computed."""
         return await self._serve(self.diagnostics.availability, request, context)
 
     async def Traces(
         self, request: observability_pb2.TracesRequest, context: Any
     ) -> observability_pb2.TracesResponse:
-        """Traces that were kept lately."""
+        """Return recent traces."""
         return await self._serve(self.diagnostics.traces, request, context)
 
     async def ChangeMembers(
         self, request: cluster_pb2.ChangeMembersRequest, context: Any
     ) -> cluster_pb2.ChangeMembersResponse:
-        """Takes a node in, replaces one, or lets one go."""
+        """Change the cluster's membership."""
         return await self._serve(self.members.change, request, context)
 
     async def Nodes(self, request: cluster_pb2.NodesRequest, context: Any) -> cluster_pb2.NodesResponse:
-        """The nodes, and what moves."""
+        """List the nodes with their shards and pending shard moves."""
         return await self._serve(self.members.nodes, request, context)
 
     async def Compact(self, request: cluster_pb2.CompactRequest, context: Any) -> cluster_pb2.CompactResponse:

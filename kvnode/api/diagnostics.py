@@ -1,4 +1,4 @@
-"""What `kvapi.v1.Cluster` tells of the node's own work: latency, traces, metrics, and what availability is computed from."""
+"""Serves the diagnostic methods of `kvapi.v1.Cluster`: events, availability, latency, metrics and traces."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class DiagnosticsHandlers:
     metrics: Metrics
 
     async def events(self, request: cluster_pb2.EventsRequest) -> cluster_pb2.EventsResponse:
-        """The failure detector's record, the latest first."""
+        """Return the recorded changes of node states, newest first."""
         members = self.shard_map.members
         if request.node and request.node not in members:
             raise InvalidRequest(
@@ -49,7 +49,7 @@ class DiagnosticsHandlers:
     async def availability(
         self, request: cluster_pb2.AvailabilityRequest
     ) -> cluster_pb2.AvailabilityResponse:
-        """Failures, leaderships, outcomes."""
+        """Return the recorded node states, leaderships and request outcomes."""
         at_ms = self.wall_ms()
         now = self.loop.time()
         response = cluster_pb2.AvailabilityResponse(
@@ -62,8 +62,8 @@ class DiagnosticsHandlers:
         for (operation, consistency, outcome), count in self.telemetry.recorder.outcomes.items():
             response.outcomes.add(operation=operation, consistency=consistency, outcome=outcome, count=count)
         for shard, replica in self.replicas.items():
-            if waits := leader_history.without_leader(replica.raft):
-                previous, since = waits
+            if leaderless := leader_history.without_leader(replica.raft):
+                previous, since = leaderless
                 response.without_leader.add(
                     shard=shard, since_ms=int((now - since) * 1000), previous=previous
                 )
@@ -73,7 +73,7 @@ class DiagnosticsHandlers:
         return at_ms - int((self.loop.time() - self.started_at) * 1000)
 
     async def latency(self, request: observability_pb2.LatencyRequest) -> observability_pb2.LatencyResponse:
-        """How long requests took."""
+        """Return the latency histograms by operation, consistency and stage."""
         at_ms = self.wall_ms()
         response = observability_pb2.LatencyResponse(
             node=self.me.node, incarnation=self.me.incarnation, at_ms=at_ms, since_ms=self._started_ms(at_ms)
@@ -88,17 +88,17 @@ class DiagnosticsHandlers:
         return response
 
     async def stats(self, request: observability_pb2.StatsRequest) -> observability_pb2.StatsResponse:
-        """The metrics."""
+        """Return the metrics in the Prometheus text format."""
         return observability_pb2.StatsResponse(node=self.me.node, metrics=await self.metrics.text())
 
     async def traces(self, request: observability_pb2.TracesRequest) -> observability_pb2.TracesResponse:
-        """The latest traces."""
+        """Return the most recent traces, or the one with the requested id."""
         if request.trace_id and not re.fullmatch(r"[0-9a-f]{32}", request.trace_id):
             raise InvalidRequest(
                 "trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits"
             )
         self.telemetry.recorder.flush()
         trace_id = int(request.trace_id, 16) if request.trace_id else 0
-        # (Thousands of spans become text: on a thread, where nobody waits for it.)
+        # Encoding thousands of spans would block the event loop, so use a thread.
         lines = await self.loop.run_in_executor(None, self.telemetry.tracing.latest, trace_id, request.limit)
         return observability_pb2.TracesResponse(node=self.me.node, lines=lines)

@@ -1,10 +1,12 @@
-"""The short way: puts and gets of one key that this node serves without waiting for anybody but its log and its followers.
+"""The fast path, which serves simple puts and gets without a task, a coroutine or a timer per request.
 
-Nearly all requests are such ones. They are taken in the turn of the event loop that brings them and answered in the turn that
-has their outcome, without a task, a coroutine or a timer of their own. Whatever else a request may need (another leader, a
-lock, a session's writes, its stages in the answer) is seen in one look, before anything has changed, and left to `KvService`.
+Most requests need only this node's WAL and its followers. The fast path starts such a request in the loop
+iteration that reads it, and responds in the iteration that produces its result. Some requests need more, such
+as another leader, a lock, a session's writes or stage timings in the response. The fast path detects that
+before it changes anything, and falls back to the slow path in `KvService`.
 
-Invariant: a request gets the same answer on either way. Both propose by `Proposer`, and answer by `Responses`.
+Invariant: a request gets the same response on both paths. Both propose through `Proposer` and encode through
+`Responses`.
 """
 
 from __future__ import annotations
@@ -40,92 +42,99 @@ from kvnode.types import Index, Seconds
 
 logger = structlog.get_logger(__name__)
 
-LATE_LOOK_INTERVAL: Final[Seconds] = 0.05
-LATE_LOOK_INTERVAL_MIN: Final[Seconds] = 0.005
-"""How often requests are looked through for those whose time is over; and at most, while the time of some ends."""
+SWEEP_INTERVAL: Final[Seconds] = 0.05
+"""The interval between sweeps for requests whose deadline has expired."""
+SWEEP_INTERVAL_MIN: Final[Seconds] = 0.005
+"""The shortest interval between sweeps, which applies when a deadline is near."""
 REMAINING_MIN: Final[Seconds] = 0.2
-"""A caller that waits for less is served the ordinary way, by a timer of its own: what is left of its time for the answer is
-not much more than `LATE_LOOK_INTERVAL_MIN`."""
-BEGUN_PER_TURN: Final = 32
-"""Requests that are begun in one turn of the event loop, which has peers to hear and others' requests to read."""
+"""A request with a shorter timeout takes the slow path, which has a timer per request.
+
+The time reserved for sending its response would be little more than `SWEEP_INTERVAL_MIN`.
+"""
+STARTS_PER_ITERATION: Final = 32
+"""The limit on requests started per loop iteration, which leaves time for peers and other connections."""
 
 
 class FastPath:
-    """Of one node. `put` and `get` are `kvwire` prompts."""
+    """Provides the kvwire inline handlers for `KV.Put`, `KV.Get` and `KV.Batch`.
+
+    Each handler returns True if it has taken the call, and False if the slow path must serve it.
+    """
 
     def __init__(self, service: KvService) -> None:
         self._service = service
         self._router = service.router
         self._calls = service.calls
-        self._overload = service.overload
+        self._admission = service.overload
         self.local = self._router.local
         self._driver = self.local.driver
         self.times = self.local.driver.times
         self._map = self._router.map
         self._replicas = self.local.replicas
-        self._lock_lines = self.local.locks.lines
-        self._intake = self.local.intake
+        self._lock_queues = self.local.locks.lines
+        self._proposer = self.local.intake
         self.responses = self.local.responses
         self._waiting: dict[_Request, None] = {}
-        self._is_looking = False
+        self._is_sweep_scheduled = False
         self._queue: deque[tuple[str, Responder, bytes]] = deque()
-        self._begun_in_turn = 0
+        self._started_in_iteration = 0
 
     def prompts(self) -> dict[str, Callable[..., bool]]:
-        """By method."""
+        """Return the inline handlers by method name."""
         return {"Put": self.put, "Get": self.get, "Batch": self.batch}
 
     def put(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
-        """Serves a strong put, if this node leads the key's shard, and an eventual one; answers whether it does."""
-        return self._take("put", call, message, user)
+        """Serve an eventual put on a local replica, or a strong put if this node leads the key's shard."""
+        return self._admit("put", call, message, user)
 
     def get(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
-        """Serves an eventual get from this node's replica, and a strong one if it leads; answers whether it does."""
-        return self._take("get", call, message, user)
+        """Serve an eventual get from a local replica, or a strong get if this node leads the key's shard."""
+        return self._admit("get", call, message, user)
 
     def batch(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
-        """Serves the puts and gets of a batch likewise, and has the ordinary way serve the others."""
-        return self._take("batch", call, message, user)
+        """Serve the eligible puts and gets of a batch, and pass its other operations to the slow path."""
+        return self._admit("batch", call, message, user)
 
-    def _take(self, name: str, call: kvwire.ServerCall, message: bytes, user: str) -> bool:
-        """Begins with a request now, or behind those that wait: the event loop reads on meanwhile, since what it does not read
-        cannot be refused."""
+    def _admit(self, name: str, call: kvwire.ServerCall, message: bytes, user: str) -> bool:
+        """Reject, start or queue a request.
+
+        Queueing lets the event loop keep reading, which matters because it cannot reject unread requests.
+        """
         now = self._driver.time()
-        if self._overload.refuses(now, len(self._queue), user=user):
-            error = self._overload.error
-            call.finish(error.code, error.message, self._overload.trailers)
-            if self._calls.is_plain(
-                call.head.metadata
-            ):  # (A peer forwards for all its callers on one connection.)
-                call.shed_alike(self._overload.trailers, partial(self._sheds, name))
+        if self._admission.refuses(now, len(self._queue), user=user):
+            error = self._admission.error
+            call.finish(error.code, error.message, self._admission.trailers)
+            # Never shed a peer's connection, which carries the forwarded requests of all its clients.
+            if self._calls.is_plain(call.head.metadata):
+                call.shed_alike(self._admission.trailers, partial(self._should_shed, name))
             self._calls.refuse(name, error)
             return True
-        until = self._until(call, now)
+        until = self._deadline_of(call, now)
         if until is None:
             return False
-        if not self._begun_in_turn:
-            self._driver.loop.call_soon(self._turn)
-        self._begun_in_turn += 1
-        if self._begun_in_turn <= BEGUN_PER_TURN:
+        if not self._started_in_iteration:
+            self._driver.loop.call_soon(self._start_queued)
+        self._started_in_iteration += 1
+        if self._started_in_iteration <= STARTS_PER_ITERATION:
             return self._begin(name, Responder(call, until, user), message)
-        self._overload.count_queued(user, 1)
+        self._admission.count_queued(user, 1)
         self._queue.append((name, Responder(call, until, user, self.times.clock()), message))
         return True
 
-    def _sheds(self, name: str, now: Seconds) -> bool:
-        if not self._overload.refuses(now, len(self._queue), is_flood=True):
+    def _should_shed(self, name: str, now: Seconds) -> bool:
+        if not self._admission.refuses(now, len(self._queue), is_flood=True):
             return False
-        self._calls.refuse(name, self._overload.error)
+        self._calls.refuse(name, self._admission.error)
         return True
 
-    def _turn(self) -> None:
-        """Another turn of the event loop: some of those that wait."""
-        self._begun_in_turn = min(len(self._queue), BEGUN_PER_TURN)
-        if self._begun_in_turn:
-            self._driver.loop.call_soon(self._turn)
-        for _ in range(self._begun_in_turn):
+    def _start_queued(self) -> None:
+        """Start the next group of queued requests in a new loop iteration."""
+        self._started_in_iteration = min(len(self._queue), STARTS_PER_ITERATION)
+        if self._started_in_iteration:
+            self._driver.loop.call_soon(self._start_queued)
+        for _ in range(self._started_in_iteration):
             name, caller, message = self._queue.popleft()
-            self._overload.count_queued(caller.user, -1)
+            self._admission.count_queued(caller.user, -1)
             if not caller.call.is_over and not self._begin(name, caller, message):
                 caller.serve()
 
@@ -135,7 +144,7 @@ class FastPath:
                 return self._put(message, caller)
             return self._get(message, caller) if name == "get" else self._batch(message, caller)
         except (DecodeError, KvnodeError):
-            return False  # Nothing has changed; the ordinary way says what is wrong.
+            return False  # Nothing has changed yet, so the slow path can report the error.
         except InvariantViolated as violated:
             self._driver.fatal(violated)
             raise
@@ -159,12 +168,12 @@ class FastPath:
         if request.consistency == EVENTUAL:
             write = _EventualPut(self, caller, request, replica, self._timeline("put", EVENTUAL, caller))
             ttl = NO_TTL if full is None else Ttl(full.ttl_ms, full.keep_ttl)
-            self._intake.start_eventual(
+            self._proposer.start_eventual(
                 replica, request.key, request.value, 1, request.session, write, write.timeline, ttl
             )
-            self._wait(write)
+            self._track(write)
             return True
-        may_be_locked = bool(replica.machine.transactions.locks) or replica.shard in self._lock_lines
+        may_be_locked = bool(replica.machine.transactions.locks) or replica.shard in self._lock_queues
         if not replica.takes_proposals:
             return False
         if may_be_locked:
@@ -177,13 +186,13 @@ class FastPath:
                 return False
         put = _Put(self, caller, request, replica, self._timeline("put", STRONG, caller))
         if full is None:
-            put.index = self._intake.start_plain(replica, request, put, put.timeline)
+            put.index = self._proposer.start_plain(replica, request, put, put.timeline)
         else:
             put.is_sequential = full.sequential
-            put.index = self._intake.start(
+            put.index = self._proposer.start(
                 replica, self._router.command(full, request.value), put, put.timeline
             )
-        self._wait(put)
+        self._track(put)
         return True
 
     def _get(self, message: bytes, caller: Responder) -> bool:
@@ -212,20 +221,20 @@ class FastPath:
         read.timeline.enter(READ_INDEX)
         replica.read(read, self._driver.time())
         self._driver.wake(replica.shard)
-        self._wait(read)
+        self._track(read)
         return True
 
     def _replica(self, request: kv.SimpleRequest) -> Replica | None:
-        """Of its key, if that is here. Raises what is wrong with the request."""
+        """Validate the request, and return the local replica of its key's shard, if there is one."""
         validation_kv.check_plain(request)
-        if len(request.session) or self._intake.refusal:
+        if len(request.session) or self._proposer.refusal:
             self.local.check_generation(request.session)
         return self._replicas.get(self._map.shard_of(request.key))
 
     def _batch(self, message: bytes, caller: Responder) -> bool:
         request = kv_pb2.BatchRequest.FromString(message)
         validation_kv.check_batch(request)
-        timeline = self._since(caller, self._calls.begin("batch", 0, caller.call))
+        timeline = self._backdate(caller, self._calls.begin("batch", 0, caller.call))
         timeline.describe("db.operation.batch.size", len(request.operations))
         timeline.enter(BATCH_OPS)
         batch = BatchCollector(self._service, caller, timeline, len(request.operations), len(message))
@@ -237,7 +246,7 @@ class FastPath:
                 ):
                     continue
             except KvnodeError:
-                pass  # The ordinary way says what is wrong.
+                pass  # The slow path reports the error.
             part.serve()
         return True
 
@@ -246,17 +255,17 @@ class FastPath:
             return self._calls.part(
                 operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number
             )
-        return self._since(caller, self._calls.begin(operation, consistency, caller.call))
+        return self._backdate(caller, self._calls.begin(operation, consistency, caller.call))
 
     @staticmethod
-    def _since(caller: Responder, timeline: Timeline) -> Timeline:
-        """The timeline of a request that has waited for its turn begins with its arrival."""
+    def _backdate(caller: Responder, timeline: Timeline) -> Timeline:
+        """Backdate the timeline of a queued request to its arrival."""
         if caller.arrived:
             timeline.began = caller.arrived
         return timeline
 
-    def _until(self, call: kvwire.ServerCall, now: Seconds) -> Seconds | None:
-        """When the answer must leave; None for a request that has something unusual about it."""
+    def _deadline_of(self, call: kvwire.ServerCall, now: Seconds) -> Seconds | None:
+        """Return the loop time by which to respond, or None if the headers or timeout need the slow path."""
         if not self._calls.is_plain(call.head.metadata):
             return None
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
@@ -264,45 +273,45 @@ class FastPath:
             return None
         return now + min(time_to_serve(remaining), limits.REQUEST_WAIT_S_MAX)
 
-    # ---- waiting ----------------------------------------------------------------------------------------------------
+    # ---- waiting -------------------------------------------------------------------------------------------
 
-    def _wait(self, request: _Request) -> None:
+    def _track(self, request: _Request) -> None:
         if not request.is_answered:
-            if not isinstance(request.caller, BatchItemResponder):  # (A batch counts as one.)
-                self._overload.begin(request.caller.user)
+            if not isinstance(request.caller, BatchItemResponder):  # A batch counts as one request.
+                self._admission.begin(request.caller.user)
             self._waiting[request] = None
-            if not self._is_looking:
-                self._is_looking = True
-                self._driver.loop.call_later(LATE_LOOK_INTERVAL, self._look_for_late)
+            if not self._is_sweep_scheduled:
+                self._is_sweep_scheduled = True
+                self._driver.loop.call_later(SWEEP_INTERVAL, self._expire_deadlines)
 
-    def _look_for_late(self) -> None:
+    def _expire_deadlines(self) -> None:
         now = self._driver.time()
-        late = []
-        pause = LATE_LOOK_INTERVAL
+        expired = []
+        interval = SWEEP_INTERVAL
         for request in self._waiting:
             if request.caller.until <= now or request.caller.call.is_over:
-                late.append(request)
+                expired.append(request)
             else:
-                pause = min(pause, request.caller.until - now)
-        self._is_looking = bool(self._waiting)
-        if self._is_looking:
-            self._driver.loop.call_later(max(pause, LATE_LOOK_INTERVAL_MIN), self._look_for_late)
-        for request in late:
-            request.set_exception(request.late())
+                interval = min(interval, request.caller.until - now)
+        self._is_sweep_scheduled = bool(self._waiting)
+        if self._is_sweep_scheduled:
+            self._driver.loop.call_later(max(interval, SWEEP_INTERVAL_MIN), self._expire_deadlines)
+        for request in expired:
+            request.set_exception(request.deadline_error())
 
-    def leave(self, request: _Request) -> None:
-        """The request need not be waited for any more."""
+    def untrack(self, request: _Request) -> None:
+        """Stop tracking a request."""
         if request in self._waiting:
             del self._waiting[request]
             if not isinstance(request.caller, BatchItemResponder):
-                self._overload.end(request.caller.user)
+                self._admission.end(request.caller.user)
 
     def end(self, request: _Request, response: bytes, error: KvnodeError | None) -> None:
-        """Answers a request."""
-        self.leave(request)
+        """Send the response or the error, and finish the request's timeline."""
+        self.untrack(request)
         caller = request.caller
         timeline = request.timeline
-        if caller.call.is_over:  # Nobody waits any more.
+        if caller.call.is_over:  # The call was cancelled or has timed out.
             self._calls.end(timeline, self._service.cause(asyncio.CancelledError(), caller.until))
             return
         if error is None:
@@ -311,12 +320,12 @@ class FastPath:
             caller.fail(error)
         self._calls.end(timeline, error)
 
-    def hand_over(self, request: _Request) -> None:
-        """The request must wait for something after all: the ordinary way begins with it anew."""
+    def fall_back(self, request: _Request) -> None:
+        """Restart a request on the slow path, because it must wait for a lock or another leader."""
         if request.caller.call.is_over:
             self.end(request, b"", None)
             return
-        self.leave(request)
+        self.untrack(request)
         request.caller.serve()
 
 
@@ -326,17 +335,17 @@ def _unexpected(error: Exception) -> KvnodeError:
 
 
 class _Request:
-    """A request under way, as a token (`runtime.waiters.Token`)."""
+    """A request in flight on the fast path. It is the `Waiter` that the replica resolves."""
 
     def __init__(
         self,
-        way: FastPath,
+        path: FastPath,
         caller: Responder,
         request: kv.SimpleRequest,
         replica: Replica,
         timeline: Timeline,
     ) -> None:
-        self.way = way
+        self.path = path
         self.caller = caller
         self.request = request
         self.replica = replica
@@ -344,35 +353,35 @@ class _Request:
         self.is_answered = False
 
     def done(self) -> bool:
-        """Whether its outcome matters no more."""
+        """Return True if the request no longer needs a result."""
         return self.is_answered
 
-    def late(self) -> KvnodeError:
-        """What its caller hears when its time is over."""
-        return self.way.local.late_write(self.replica)
+    def deadline_error(self) -> KvnodeError:
+        """Return the error for an expired deadline."""
+        return self.path.local.late_write(self.replica)
 
     def _response(self, outcome: Any) -> bytes | None:
-        """None: it must wait for something after all."""
+        """Encode the response to the outcome, or return None to fall back to the slow path."""
         raise NotImplementedError
 
     def set_result(self, outcome: Any, /) -> None:
-        """Answers it. What is wrong with one answer, as a damaged row, is its caller's alone."""
+        """Respond to the client. An error such as a corrupt row fails only this request, not the driver."""
         self.is_answered = True
         try:
             response = self._response(outcome)
             if response is None:
-                self.way.hand_over(self)
+                self.path.fall_back(self)
             else:
-                self.way.end(self, response, None)
+                self.path.end(self, response, None)
         except KvnodeError as error:
-            self.way.end(self, b"", error)
+            self.path.end(self, b"", error)
         except Exception as error:
-            self.way.end(self, b"", _unexpected(error))
+            self.path.end(self, b"", _unexpected(error))
 
     def set_exception(self, error: KvnodeError, /) -> None:
-        """It failed."""
+        """Send the error to the client."""
         self.is_answered = True
-        self.way.end(self, b"", error)
+        self.path.end(self, b"", error)
 
 
 class _Put(_Request):
@@ -380,45 +389,45 @@ class _Put(_Request):
     is_sequential = False
 
     def _response(self, outcome: Any) -> bytes | None:
-        """The write was applied, or refused at its place in the log."""
-        self.timeline.proposed(self.way.times, self.replica.shard, self.index)
+        """Encode the response to an applied put. Return None if a transaction had locked the key."""
+        self.timeline.proposed(self.path.times, self.replica.shard, self.index)
         if type(outcome) is Locked:
             return None
         prefix = self.request.key if self.is_sequential else b""
-        return self.way.responses.written(self.replica, self.request.session, write_result(outcome), prefix)
+        return self.path.responses.written(self.replica, self.request.session, write_result(outcome), prefix)
 
     def set_exception(self, error: KvnodeError, /) -> None:
-        """See `_Request`."""
-        self.timeline.proposed(self.way.times, self.replica.shard, self.index)
+        """Record the proposal's stages and send the error."""
+        self.timeline.proposed(self.path.times, self.replica.shard, self.index)
         super().set_exception(error)
 
 
 class _EventualPut(_Request):
     def _response(self, outcome: Any) -> bytes | None:
-        """The write is durable here."""
-        self.timeline.accepted(self.way.times, self.replica.shard, outcome.sequence)
-        return self.way.responses.accepted(self.replica, self.request.session, outcome, 1)
+        """Encode the response to an eventual put that is durable on this node."""
+        self.timeline.accepted(self.path.times, self.replica.shard, outcome.sequence)
+        return self.path.responses.accepted(self.replica, self.request.session, outcome, 1)
 
 
 class _Get(_Request):
     def _response(self, outcome: Any) -> bytes | None:
-        """Everything that the read may have to see is applied, up to this index."""
-        if self.replica.machine.transactions.locks and self.way.local.locks.blocks(
+        """Read the key now that the read index `outcome` is applied. Return None if the key is locked."""
+        if self.replica.machine.transactions.locks and self.path.local.locks.blocks(
             self.replica, self.request.key, outcome
         ):
             return None
         self.timeline.enter(REPLY)
-        return self.way.responses.shown(self.replica, self.request.session, self.request.key, STRONG)
+        return self.path.responses.shown(self.replica, self.request.session, self.request.key, STRONG)
 
     def set_exception(self, error: KvnodeError, /) -> None:
-        """See `_Request`. Another leader may serve it."""
+        """Send the error, or fall back to the slow path if another leader may serve the read."""
         self.is_answered = True
         if isinstance(error, NoLeader) and not self.caller.call.is_over:
-            self.way.hand_over(self)
+            self.path.fall_back(self)
         else:
             super().set_exception(error)
 
-    def late(self) -> KvnodeError:
-        """See `_Request`."""
+    def deadline_error(self) -> KvnodeError:
+        """Stop waiting for the read index, and return the error for an expired deadline."""
         self.replica.waits.forget(self)
-        return self.way.local.late_read(self.replica)
+        return self.path.local.late_read(self.replica)

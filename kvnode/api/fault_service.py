@@ -1,4 +1,4 @@
-"""`kvapi.v1.Fault`: faults on demand. Registered only with `faults.enabled`."""
+"""Implements the `kvapi.v1.Fault` service for fault injection, which requires `faults.enabled`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvnode.grpc_status import abort
 
 
 class FaultService(fault_pb2_grpc.FaultServicer):
-    """Hands requests to the node's injector."""
+    """Passes requests to the node's fault injector."""
 
     def __init__(self, injector: Injector) -> None:
         self._injector = injector
@@ -19,7 +19,7 @@ class FaultService(fault_pb2_grpc.FaultServicer):
     async def InjectFault(
         self, request: fault_pb2.InjectFaultRequest, context: Any
     ) -> fault_pb2.InjectFaultResponse:
-        """Begins a fault."""
+        """Start a fault."""
         try:
             return fault_pb2.InjectFaultResponse(fault=self._injector.inject(request.fault))
         except KvnodeError as error:
@@ -29,11 +29,11 @@ class FaultService(fault_pb2_grpc.FaultServicer):
     async def ListFaults(
         self, request: fault_pb2.ListFaultsRequest, context: Any
     ) -> fault_pb2.ListFaultsResponse:
-        """What is injected now."""
+        """List the active faults."""
         return fault_pb2.ListFaultsResponse(faults=self._injector.lasting())
 
     async def Heal(self, request: fault_pb2.HealRequest, context: Any) -> fault_pb2.HealResponse:
-        """Ends one fault, or all."""
+        """End one fault, or all faults."""
         try:
             return fault_pb2.HealResponse(healed=self._injector.heal(request.id))
         except KvnodeError as error:

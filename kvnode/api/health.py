@@ -24,54 +24,59 @@ SERVICE_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
 class HealthService(health_pb2_grpc.HealthServicer):
-    """See GRPC Health Checking Protocol; "" is the server as a whole."""
+    """Implements the gRPC Health Checking Protocol. The service name "" stands for the whole server."""
 
     def __init__(self) -> None:
         self._states: dict[str, Any] = {}
         self._changed = asyncio.Event()
-        self._over = False
+        self._is_stopping = False
 
     def set(self, states: Mapping[str, bool]) -> None:
-        """Whether services are serving, by name; tells those who watch."""
+        """Set the serving state of services by name, and notify the watchers of any change."""
         new = {name: SERVING if serving else NOT_SERVING for name, serving in states.items()}
         if any(self._states.get(name) != state for name, state in new.items()):
             self._states.update(new)
-            self._tell()
+            self._notify()
 
     def end(self) -> None:
-        """Ends every `Watch`, as soon as it has told the latest state."""
-        self._over = True
-        self._tell()
+        """End every `Watch` stream after it has sent the latest state."""
+        self._is_stopping = True
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
     async def Check(
         self, request: health_pb2.HealthCheckRequest, context: Any
     ) -> health_pb2.HealthCheckResponse:
-        """The state now; NOT_FOUND for a service that is none."""
+        """Return the service's current state, or fail with NOT_FOUND if the service is unknown."""
         state = self._states.get(request.service)
         if state is None:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"no service is called {request.service!r}")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"unknown service {request.service!r}")
         return health_pb2.HealthCheckResponse(status=state)
 
     async def List(self, request: Any, context: Any) -> Any:
-        """Not served; what newer releases of gRPC generate instead would write a traceback into the log."""
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "ask Check for each service")
+        """Fail with UNIMPLEMENTED. The default method of newer gRPC releases would also log a traceback."""
+        await context.abort(
+            grpc.StatusCode.UNIMPLEMENTED, "List is not supported; call Check for each service"
+        )
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, context: Any
     ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
-        """The state now, and each time it changes; of a service that is none, SERVICE_UNKNOWN until it is one."""
-        told = None
+        """Send the service's state now and after every change.
+
+        An unknown service has the state SERVICE_UNKNOWN.
+        """
+        last_sent = None
         while True:
             changed = self._changed
             state = self._states.get(request.service, SERVICE_UNKNOWN)
-            if state != told:
-                told = state
+            if state != last_sent:
+                last_sent = state
                 yield health_pb2.HealthCheckResponse(status=state)
-            elif self._over:
+            elif self._is_stopping:
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is stopping")
             else:
                 await changed.wait()

@@ -1,6 +1,6 @@
-"""A node's port: which transport serves it is chosen here and nowhere else, and with which TLS.
+"""Creates the node's gRPC server with the configured transport and TLS settings.
 
-(Which one carries this node's calls to its peers is chosen in `kvcommon.transport`, as for the SDK.)
+The transport for outgoing calls to peers is chosen in `kvcommon.transport`.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 
-EVICTED_AFTER: Seconds = 2.0
-"""For the calls under way on a connection whose authority is not trusted any more."""
+EVICTION_GRACE: Seconds = 2.0
+"""The grace period for calls in flight on a connection whose CA is no longer trusted."""
 SERVER_OPTIONS: Sequence[tuple[str, Any]] = (
-    # Peers' messages are larger than clients': a client's size is bounded field by field in `convert`.
+    # Peers send larger messages than clients. `api.validation` limits the fields of client requests.
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.so_reuseport", 0),
-    # Clients ask after half a second of silence whether we live.
+    # Clients send a ping after half a second of silence.
     ("grpc.http2.min_ping_interval_without_data_ms", 250),
     ("grpc.keepalive_permit_without_calls", 1),
-    # A client that vanished without a word keeps its connection, and its watches, for a minute and a half at most.
+    # A client that vanishes keeps its connection and its watches for at most a minute and a half.
     ("grpc.keepalive_time_ms", 60_000),
     ("grpc.keepalive_timeout_ms", 20_000),
     ("grpc.http2.ping_timeout_ms", 20_000),
@@ -38,24 +38,28 @@ SERVER_OPTIONS: Sequence[tuple[str, Any]] = (
 
 
 class Listener:
-    """Register services with `services`: their calls pass the `AuthInterceptor`, and their deserializers never raise."""
+    """A gRPC server on the node's address.
 
-    def __init__(self, transport: str, listen: str, guard: Authenticator) -> None:
-        """`transport` as `node.transport` says."""
-        make: Any = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}[transport]
-        self.server: grpc.aio.Server = make(options=SERVER_OPTIONS)
+    Register services on `services`, so that their calls pass the `AuthInterceptor` and their deserializers
+    never raise.
+    """
+
+    def __init__(self, transport: str, listen: str, authenticator: Authenticator) -> None:
+        """Create the server. `transport` and `listen` are the settings `node.transport` and `node.listen`."""
+        create_server: Any = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}[transport]
+        self.server: grpc.aio.Server = create_server(options=SERVER_OPTIONS)
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
-        """The server that counts what it does; None with grpcio, which does not."""
+        """The same server if it is a kvwire server, which has statistics, or None with grpcio."""
         self._listen = listen
-        self.guard = guard
-        self._tls = guard.tls
-        self.door = AuthInterceptor(self.server, guard)
+        self.guard = authenticator
+        self._tls = authenticator.tls
+        self.door = AuthInterceptor(self.server, authenticator)
         self.services: Any = DecodingServer(self.door)
-        # (Plain connections are always taken: for health checks, and to be told in words what they lack.)
+        # Always accept plaintext connections, for health checks and to tell clients that they need TLS.
         self._credentials = kvwire.ServerCredentials(None, takes_plain=True)
 
     async def start(self) -> int:
-        """Listens; answers the port's number. Raises OSError when the address cannot be had."""
+        """Start listening and return the port number. Raise `OSError` if the address cannot be bound."""
         target = as_target(self._listen)
         tls = self.guard.tls
         try:
@@ -76,7 +80,7 @@ class Listener:
         return int(number)
 
     def renew(self) -> None:
-        """New connections get the guard's TLS as it is now. Only with kvwire."""
+        """Use the authenticator's current TLS settings for new connections. This works only with kvwire."""
         before = self._tls
         tls = self.guard.tls
         if self.wire is not None:
@@ -84,4 +88,4 @@ class Listener:
             self._credentials.context = tls.context if tls else None
             self.wire.gate = self.door.gate if tls else None
             if tls and before and tls.trusts_less_than(before):
-                self.wire.evict(tls.doubts, EVICTED_AFTER)
+                self.wire.evict(tls.doubts, EVICTION_GRACE)

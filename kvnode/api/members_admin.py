@@ -1,4 +1,4 @@
-"""Who belongs to the cluster, for operators: `Cluster.ChangeMembers` and `Cluster.Nodes`."""
+"""Serves `Cluster.ChangeMembers` and `Cluster.Nodes`, with which operators manage the cluster's members."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
 from kvnode.types import NodeName, Seconds
 
-ASK_MAX: Seconds = 4.0
-"""How long the leader of shard 0 is looked for."""
+CHANGE_TIMEOUT: Seconds = 4.0
+"""The time for which a change request keeps trying to reach the leader of shard 0."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,32 +38,30 @@ class MapChangeClient:
         what, advice = (
             ("the members", "see kvctl node list")
             if request.HasField("wish")
-            else ("who may do what", "repeat it")
+            else ("the access rules", "repeat it to be sure")
         )
         try:
-            return await self.controller.request_change(request, self.loop.time() + ASK_MAX)
+            return await self.controller.request_change(request, self.loop.time() + CHANGE_TIMEOUT)
         except InDoubt as error:
-            why = self._missing_majority() or str(error)
+            cause = self._missing_majority() or str(error)
             raise OutcomeUnknown(
-                f"the change may have been made, or not; {advice}: {why}", shard=0
+                f"the change may or may not have been applied ({advice}): {cause}", shard=0
             ) from error
         except NotSent as error:
-            why = self._missing_majority() or f"{error}; try again"
-            raise NoLeader(
-                f"shard 0 has no leader, so that nobody can change {what}: {why}", shard=0
-            ) from error
+            cause = self._missing_majority() or f"{error}; try again"
+            raise NoLeader(f"cannot change {what} because shard 0 has no leader: {cause}", shard=0) from error
 
     def _missing_majority(self) -> str:
-        """Return advice for the operator if too few voters of shard 0 answer, or else an empty string."""
+        """Return advice for the operator if too few voters of shard 0 respond, or else an empty string."""
         voters = self.controller.map.shards[0].now.voters
-        silent = [name for name in voters if name != self.me and self.detector.suspected(name)]
-        if 2 * len(silent) < len(voters):
+        unreachable = [name for name in voters if name != self.me and self.detector.suspected(name)]
+        if 2 * len(unreachable) < len(voters):
             return ""
-        names = ", ".join(silent)
+        names = ", ".join(unreachable)
         return (
-            f"{names} do not answer, and without them there is no majority. Start them with their data "
-            f"directories. Only if these are lost for good: stop {self.me}, and see what "
-            "`kvnode force-new-cluster` says there"
+            f"there is no majority without the unreachable nodes {names}. Start them with their data "
+            "directories. Only if their data is permanently lost, "
+            f"stop {self.me} and run `kvnode force-new-cluster` there"
         )
 
 
@@ -77,11 +75,11 @@ class MembersAdmin:
     list_members: Callable[[], Sequence[cluster_pb2.Member]]
 
     async def change(self, request: cluster_pb2.ChangeMembersRequest) -> cluster_pb2.ChangeMembersResponse:
-        """Has the leader of shard 0 decide; what was decided goes on by itself."""
+        """Submit a membership change to the leader of shard 0. Any shard moves continue in the background."""
         return (await self.changes.request(members_pb2.ChangeRequest(wish=request))).answer
 
     async def nodes(self, request: cluster_pb2.NodesRequest) -> cluster_pb2.NodesResponse:
-        """Every member with its shards, then who waits to be one."""
+        """List every member with its shards, followed by the nodes that are waiting to join."""
         known = {member.name: member for member in self.list_members()}
         cluster_map = self.controller.map
         response = cluster_pb2.NodesResponse(
@@ -94,37 +92,41 @@ class MembersAdmin:
         )
         leaders = [self.router.leader_of(shard) for shard in range(len(cluster_map.shards))]
         for member in cluster_map.members:
-            shown = known.get(member.name) or cluster_pb2.Member(
+            info = known.get(member.name) or cluster_pb2.Member(
                 name=member.name, address=member.address, state=message_pb2.NODE_STATE_INACTIVE
             )
-            one = response.nodes.add(member=shown, zone=member.zone, plan=member.plan)
+            entry = response.nodes.add(member=info, zone=member.zone, plan=member.plan)
             for number in held_by(cluster_map, member.name):
-                place = cluster_map.shards[number]
-                holds = member.name in (*place.now.voters, *place.now.followers)
-                stays = not place.HasField("next") or member.name in (
-                    *place.next.voters,
-                    *place.next.followers,
+                placement = cluster_map.shards[number]
+                is_hosted = member.name in (*placement.now.voters, *placement.now.followers)
+                stays = not placement.HasField("next") or member.name in (
+                    *placement.next.voters,
+                    *placement.next.followers,
                 )
-                (one.shards if holds else one.arriving).append(number)
+                (entry.shards if is_hosted else entry.arriving).append(number)
                 if not stays:
-                    one.leaving.append(number)
-            one.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
+                    entry.leaving.append(number)
+            entry.leads.extend(number for number, name in enumerate(leaders) if name == member.name)
             if not member.uid:
-                one.waits_for = "it is invited, and has not come yet: start it"
-        for name, newcomer in self.controller.waiting().items():
+                entry.waits_for = "it was added but has not joined yet: start it"
+        for name, candidate in self.controller.waiting().items():
             state = message_pb2.NODE_STATE_INACTIVE
-            stranger = cluster_pb2.Member(name=name, address=newcomer.address, uid=newcomer.uid, state=state)
-            is_back = any(one.name == name and one.uid for one in cluster_map.members)
-            cure = f"kvctl node replace {name}" if is_back else f"kvctl node add {name}={newcomer.address}"
+            info = cluster_pb2.Member(name=name, address=candidate.address, uid=candidate.uid, state=state)
+            is_replacement = any(member.name == name and member.uid for member in cluster_map.members)
+            command = (
+                f"kvctl node replace {name}"
+                if is_replacement
+                else f"kvctl node add {name}={candidate.address}"
+            )
             response.nodes.add(
-                member=stranger,
-                zone=newcomer.zone,
-                waits_for=f"its data directory is empty, and it waits to be taken in: {cure}",
+                member=info,
+                zone=candidate.zone,
+                waits_for=f"its data directory is empty, and it is waiting to join: {command}",
             )
         return response
 
 
 def _moving(cluster_map: members_pb2.ClusterMap) -> int:
-    """Shards that move, and whether others will as soon as all are well."""
-    following = next_moves(cluster_map, [member.name for member in cluster_map.members])
-    return sum(shard.HasField("next") for shard in cluster_map.shards) + len(following)
+    """Return the number of moves in progress, plus those that would start next if all nodes were up."""
+    planned = next_moves(cluster_map, [member.name for member in cluster_map.members])
+    return sum(shard.HasField("next") for shard in cluster_map.shards) + len(planned)

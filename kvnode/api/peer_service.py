@@ -1,4 +1,4 @@
-"""The peer protocols' services: every request goes to the node's endpoint, streams keep their order."""
+"""Implements the gRPC services that nodes call on each other, by passing requests to the peer endpoint."""
 
 from __future__ import annotations
 
@@ -19,71 +19,72 @@ from kvnode.peer.transport import PeerEndpoint
 
 
 class PeerService:
-    """Serves all peer protocols."""
+    """Serves all peer RPCs. On a stream, the responses are sent in the order of the requests."""
 
     def __init__(self, endpoint: PeerEndpoint) -> None:
         self._endpoint = endpoint
-        self._quick = PeerStreams(endpoint.inbound) if isinstance(endpoint, PeerHandler) else None
+        self._inline = PeerStreams(endpoint.inbound) if isinstance(endpoint, PeerHandler) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
         self._ended = False
 
     def add_to(self, server: Any) -> None:
-        """Registers the services on a server with grpc.aio's interface."""
+        """Register the services on a server with the interface of grpc.aio."""
         behaviors = {
             "unary_unary": self._handle,
             "stream_unary": self._install_snapshot,
-            "stream_stream": self._answers,
+            "stream_stream": self._serve_appends,
         }
         services: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
-            behavior = self._beat if rpc.type == HEARTBEAT else behaviors[rpc.shape]
+            behavior = self._serve_heartbeats if rpc.type == HEARTBEAT else behaviors[rpc.shape]
             services.setdefault(rpc.service, {})[rpc.name] = rpc.handler(behavior)
         for service, handlers in services.items():
             server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, handlers),))
             server.add_registered_method_handlers(service, handlers)
 
     def prompts(self) -> dict[str, dict[str, Any]]:
-        """By service and method: what serves heartbeats and appends on kvwire, which can do without a task for each."""
-        if self._quick is None:
+        """Return the kvwire inline handlers for heartbeats and appends, by service and method."""
+        if self._inline is None:
             return {}  # Injected faults make requests wait.
         found: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
             if rpc.shape == "stream_stream":
                 found.setdefault(rpc.service, {})[rpc.name] = partial(
-                    self._quick.take, rpc.request.FromString
+                    self._inline.take, rpc.request.FromString
                 )
         return found
 
-    async def _beat(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        """Answers each heartbeat at once: it waits for nothing, and an idle cluster does little else."""
+    async def _serve_heartbeats(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
+        """Answer heartbeats without a task for each, because they never wait and are frequent."""
         if self._ended:
             return
-        own = asyncio.current_task()
-        assert own is not None
-        self._streams[own] = None
+        task = asyncio.current_task()
+        assert task is not None
+        self._streams[task] = None
         try:
             async for request in requests:
                 yield await self._endpoint.handle(request)
         except KvnodeError as error:
             await abort(context, error)
         finally:
-            self._streams.pop(own, None)
+            self._streams.pop(task, None)
 
-    async def _answers(
+    async def _serve_appends(
         self, requests: AsyncIterator[Any], context: grpc.aio.ServicerContext[Any, Any]
     ) -> AsyncIterator[Any]:
-        """Answers each append, in order, once it is durable; the next ones are taken meanwhile."""
+        """Answer each append in order once it is durable, and keep reading the next appends meanwhile."""
         if self._ended:
             return
         started: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue(limits.APPENDS_IN_FLIGHT_MAX)
         reader = asyncio.create_task(self._read(requests, started))
         self._streams[reader] = None
-        # Not at the end of `_read`: a reader that is cancelled before its first step never gets there.
-        reader.add_done_callback(lambda done: self._on_read(done, started))
+        # Use a done callback, because a reader that is cancelled before its first step never runs any of its
+        # code.
+        reader.add_done_callback(lambda done: self._on_reader_done(done, started))
         try:
-            while (answer := await started.get()) is not None:
+            while (response := await started.get()) is not None:
                 try:
-                    yield await answer
+                    yield await response
                 except KvnodeError as error:
                     await abort(context, error)
         finally:
@@ -95,11 +96,13 @@ class PeerService:
         try:
             async for request in requests:
                 await started.put(asyncio.create_task(self._endpoint.handle(request)))
-        except KvnodeError as error:  # a request that could not be read: the stream ends with this answer
-            await started.put(asyncio.create_task(_refused(error)))
+        except KvnodeError as error:  # The request could not be parsed, so the stream ends with this error.
+            await started.put(asyncio.create_task(_raise(error)))
 
-    def _on_read(self, reader: asyncio.Task[Any], started: asyncio.Queue[asyncio.Task[Any] | None]) -> None:
-        # The stream is over, or the server stops: what is not answered yet will be asked again.
+    def _on_reader_done(
+        self, reader: asyncio.Task[Any], started: asyncio.Queue[asyncio.Task[Any] | None]
+    ) -> None:
+        # The stream has ended or the server is stopping. The peer resends the unanswered requests.
         self._streams.pop(reader, None)
         while started.full():
             waiting = started.get_nowait()
@@ -108,15 +111,15 @@ class PeerService:
         started.put_nowait(None)
 
     def end_streams(self) -> None:
-        """Ends what peers keep open, and what they open anew at once, so that the server can stop without waiting for them."""
+        """End all current and future peer streams, so that the server can stop without waiting for them."""
         self._ended = True
         for reader in list(self._streams):
             reader.cancel()
-        if self._quick is not None:
-            self._quick.end()
+        if self._inline is not None:
+            self._inline.end()
 
     async def _install_snapshot(self, requests: AsyncIterator[Any], context: Any) -> Any:
-        """A snapshot in parts."""
+        """Receive a snapshot as a stream of chunks."""
         try:
             return await self._endpoint.install_snapshot(requests)
         except KvnodeError as error:
@@ -129,5 +132,5 @@ class PeerService:
             await abort(context, error)
 
 
-async def _refused(error: KvnodeError) -> Any:
+async def _raise(error: KvnodeError) -> Any:
     raise error

@@ -1,4 +1,4 @@
-"""Streams of heartbeats and appends on kvwire, without tasks. Answers leave in the order of their requests."""
+"""Serves the heartbeat and append streams on kvwire without tasks."""
 
 from __future__ import annotations
 
@@ -14,53 +14,53 @@ from kvnode.peer.fast_handler import Inbound
 
 
 class PeerStreams:
-    """Of one node."""
+    """Tracks the open peer streams, and sends each stream's responses in the order of its requests."""
 
     def __init__(self, inbound: Inbound) -> None:
         self._inbound = inbound
-        self._due: dict[kvwire.ServerCall, list[_Answer]] = {}
+        self._pending: dict[kvwire.ServerCall, list[_ResponseSlot]] = {}
         self._ended = False
 
-    def take(self, read: Callable[[bytes], Any], call: kvwire.ServerCall, message: Any) -> bool:
-        """One request of a stream, parsed or not; its answer follows when there is one."""
+    def take(self, parse: Callable[[bytes], Any], call: kvwire.ServerCall, message: Any) -> bool:
+        """Handle one request of a stream. `message` is the parsed request, or bytes for `parse` to decode."""
         if self._ended:
             call.finish(0)
             return True
-        due = self._due.get(call)
-        answer = _Answer(call, self._open(call) if due is None else due)
+        pending = self._pending.get(call)
+        slot = _ResponseSlot(call, self._open(call) if pending is None else pending)
         try:
-            self._inbound.take(read(message) if isinstance(message, bytes) else message, answer.give)
+            self._inbound.take(parse(message) if isinstance(message, bytes) else message, slot.fill)
         except KvnodeError as error:
-            answer.give(error)
+            slot.fill(error)
         except DecodeError as error:
-            answer.give(InvalidRequest("request", f"cannot be parsed: {error}"))
+            slot.fill(InvalidRequest("request", f"cannot be parsed: {error}"))
         return True
 
-    def _open(self, call: kvwire.ServerCall) -> list[_Answer]:
-        call.add_done_callback(lambda _: self._due.__delitem__(call))
-        return self._due.setdefault(call, [])
+    def _open(self, call: kvwire.ServerCall) -> list[_ResponseSlot]:
+        call.add_done_callback(lambda _: self._pending.__delitem__(call))
+        return self._pending.setdefault(call, [])
 
     def end(self) -> None:
-        """Those that are open, and those that come."""
+        """End all open streams, and any that are opened later."""
         self._ended = True
-        for call in list(self._due):
+        for call in list(self._pending):
             call.finish(0)
 
 
-class _Answer:
-    """Its place behind the stream's others that are due."""
+class _ResponseSlot:
+    """A slot for one response in a stream's queue of pending responses."""
 
-    def __init__(self, call: kvwire.ServerCall, due: list[_Answer]) -> None:
+    def __init__(self, call: kvwire.ServerCall, pending: list[_ResponseSlot]) -> None:
         self._call = call
-        self._due = due
+        self._pending = pending
         self.message: Any = None
-        due.append(self)
+        pending.append(self)
 
-    def give(self, message: Any) -> None:
-        """Or the error that ends the stream."""
+    def fill(self, message: Any) -> None:
+        """Set the response, or the error that ends the stream, and send the responses that are due."""
         self.message = message
-        while self._due and self._due[0].message is not None:
-            first = self._due.pop(0).message
+        while self._pending and self._pending[0].message is not None:
+            first = self._pending.pop(0).message
             if isinstance(first, KvnodeError):
                 finish(self._call, first)
             else:

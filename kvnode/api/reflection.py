@@ -10,37 +10,37 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 
 class Reflection:
-    """See GRPC Server Reflection Protocol."""
+    """Implements the gRPC Server Reflection Protocol."""
 
     def __init__(self, names: list[str]) -> None:
-        """`names` of the services."""
+        """Create the service for the given full service names."""
         self._servicer: Any = reflection.aio.ReflectionServicer(names)
-        self._over = asyncio.Event()
+        self._stopping = asyncio.Event()
 
     def add_to(self, server: Any) -> None:
-        """Registers it on a server with grpc.aio's interface."""
+        """Register the service on a server with the interface of grpc.aio."""
         register: Any = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
         register(self, server)
 
     def end(self) -> None:
-        """Ends every stream, once what it was asked is answered."""
-        self._over.set()
+        """End every stream after it has answered the requests received so far."""
+        self._stopping.set()
 
     async def ServerReflectionInfo(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        """Answers until the caller has no more questions, or the node stops."""
-        async for response in self._servicer.ServerReflectionInfo(_until(requests, self._over), context):
+        """Answer requests until the client closes the stream or the node stops."""
+        async for response in self._servicer.ServerReflectionInfo(_until(requests, self._stopping), context):
             yield response
 
 
-async def _until(requests: AsyncIterator[Any], over: asyncio.Event) -> AsyncIterator[Any]:
-    """The requests that come before it is over."""
-    ended = asyncio.ensure_future(over.wait())
+async def _until(requests: AsyncIterator[Any], stopping: asyncio.Event) -> AsyncIterator[Any]:
+    """Yield requests until the stream ends or `stopping` is set."""
+    ended = asyncio.ensure_future(stopping.wait())
     try:
         while True:
-            following = asyncio.ensure_future(anext(requests, None))
-            await asyncio.wait((following, ended), return_when=asyncio.FIRST_COMPLETED)
-            if not following.done() or (request := following.result()) is None:
-                following.cancel()
+            next_request = asyncio.ensure_future(anext(requests, None))
+            await asyncio.wait((next_request, ended), return_when=asyncio.FIRST_COMPLETED)
+            if not next_request.done() or (request := next_request.result()) is None:
+                next_request.cancel()
                 return
             yield request
     finally:

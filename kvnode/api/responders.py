@@ -1,4 +1,4 @@
-"""Who gets an answer of the short way: a call, or the batch that an operation is a part of."""
+"""Delivers the fast path's results, either to a gRPC call or to the batch that contains the operation."""
 
 from __future__ import annotations
 
@@ -20,34 +20,34 @@ from kvnode.types import Seconds
 
 PUT: Final = 1
 GET: Final = 2
-"""Fields of `BatchOperation`, and of `BatchResult`."""
+"""The field numbers of `put` and `get`, which are the same in `BatchOperation` and `BatchResult`."""
 
 
 class Responder:
-    """A call."""
+    """Sends the result of a fast path request to its gRPC call."""
 
     def __init__(self, call: kvwire.ServerCall, until: Seconds, user: str, arrived: float = 0.0) -> None:
         self.user = user
         self.call = call
         self.until = until
         self.arrived = arrived
-        """`arrived`: of a request that had to wait for its turn, by the clock of its stages."""
+        """The arrival time of a queued request on the stage clock, or 0 if the request was not queued."""
 
     def answer(self, response: bytes) -> None:
-        """With an encoded response."""
+        """Send an encoded response."""
         self.call.respond(response)
 
     def fail(self, error: KvnodeError) -> None:
-        """With an error."""
+        """Send an error."""
         finish(self.call, error)
 
     def serve(self) -> None:
-        """By the ordinary way."""
+        """Pass the request to the slow path."""
         self.call.serve()
 
 
 class BatchItemResponder(Responder):
-    """The same for one operation of a batch."""
+    """Stores the result of one batch operation in its `BatchCollector`."""
 
     def __init__(self, batch: BatchCollector, operation: kv_pb2.BatchOperation, number: int) -> None:
         super().__init__(batch.caller.call, batch.caller.until, batch.caller.user)
@@ -57,10 +57,10 @@ class BatchItemResponder(Responder):
         reader = protobuf.Reader(operation.SerializeToString())
         self.put = reader.nested(PUT)
         self.get = reader.nested(GET)
-        """The encoded request, if it is of that kind."""
+        """The encoded request if the operation is a get, or else None. `put` is the same for a put."""
 
     def answer(self, response: bytes) -> None:
-        """See `Responder`."""
+        """Store an encoded response. A get fails instead if it exceeds the batch's read budget."""
         result = BytesWriter()
         protobuf.write_message(result, GET if self.put is None else PUT, response)
         encoded = result.getvalue()
@@ -70,25 +70,25 @@ class BatchItemResponder(Responder):
             except Overloaded as error:
                 self.fail(error)
                 return
-        self.batch.take(self.number, encoded)
+        self.batch.store(self.number, encoded)
 
     def fail(self, error: KvnodeError) -> None:
-        """See `Responder`."""
-        self._take(kv_pb2.BatchResult(error=to_operation_error(error)))
+        """Store an error as the operation's result."""
+        self._store(kv_pb2.BatchResult(error=to_operation_error(error)))
 
     def serve(self) -> None:
-        """See `Responder`."""
+        """Pass this operation to the slow path."""
         context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted, user=self.user)
         self.batch.service.start(
-            self.operation, context, self.number, self.batch.budget, self.call, self._take
+            self.operation, context, self.number, self.batch.budget, self.call, self._store
         )
 
-    def _take(self, result: kv_pb2.BatchResult) -> None:
-        self.batch.take(self.number, result.SerializeToString())
+    def _store(self, result: kv_pb2.BatchResult) -> None:
+        self.batch.store(self.number, result.SerializeToString())
 
 
 class BatchCollector:
-    """The results of a batch's operations, until they are complete. It counts as one request under way."""
+    """Collects the results of a batch and responds when all have arrived. It counts as one request."""
 
     def __init__(
         self, service: KvService, caller: Responder, timeline: Timeline, count: int, size_bytes: int
@@ -100,18 +100,18 @@ class BatchCollector:
         self._missing = count
         self.admitted = Admitted(service.overload, caller.user, size_bytes)
         self.budget = ReadBudget(self.admitted)
-        caller.call.add_done_callback(self._on_call_over)
+        caller.call.add_done_callback(self._on_call_done)
         if not count:
-            self._answer()
+            self._respond()
 
-    def take(self, number: int, result: bytes) -> None:
-        """The encoded result of one."""
+    def store(self, number: int, result: bytes) -> None:
+        """Store the encoded result of the operation at position `number`."""
         self._results[number] = result
         self._missing -= 1
         if not self._missing:
-            self._answer()
+            self._respond()
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         self.admitted.end()
         self.timeline.enter(REPLY)
         out = BytesWriter()
@@ -120,10 +120,10 @@ class BatchCollector:
         self.caller.answer(out.getvalue())
         self.service.calls.end(self.timeline)
 
-    def _on_call_over(self, _: object) -> None:
+    def _on_call_done(self, _: object) -> None:
         if self._missing:
             self.admitted.end()
-            self._missing = -1  # Whatever still comes is of no use.
+            self._missing = -1  # Ignore any results that arrive later.
             self.service.calls.end(
                 self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until)
             )

@@ -1,4 +1,4 @@
-"""Answers `Cluster.TransferLeadership` and `Cluster.Superseded`."""
+"""Serves `Cluster.TransferLeadership` and `Cluster.Superseded`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
+from kvnode.api.validation.kv import check_shard
 from kvnode.errors import InvalidRequest, NoLeader, NotLeader
 from kvnode.membership.addresses import Addresses
 from kvnode.protocol.failure_detection import FailureDetector
@@ -39,20 +40,21 @@ class ShardAdmin:
     async def transfer_leadership(
         self, request: cluster_pb2.TransferLeadershipRequest
     ) -> cluster_pb2.TransferLeadershipResponse:
-        """Hands a shard over and waits until the new leader is known."""
+        """Transfer a shard's leadership, and wait until the new leader is known."""
         replica = self.replicas.get(request.shard)
-        if request.shard >= self.shard_map.shards:
-            raise InvalidRequest(
-                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
-            )
+        check_shard(request.shard, self.shard_map.shards)
         if replica is None or not replica.is_leader:
             known = self.router.leader_of(request.shard)
             if not known:
                 raise NoLeader(
-                    f"shard {request.shard} has no leader that {self.me.node} knows of", shard=request.shard
+                    f"shard {request.shard} has no leader known to {self.me.node}; try again",
+                    shard=request.shard,
                 )
             address = self.shard_map.address(known)
-            message = f"shard {request.shard}: {self.me.node} does not lead it; ask {known} at {address}"
+            message = (
+                f"shard {request.shard}: {self.me.node} is not the leader; "
+                f"send the request to {known} at {address}"
+            )
             raise NotLeader(message, shard=request.shard, leader=address)
         if request.to == self.me.node:
             return cluster_pb2.TransferLeadershipResponse(leader=self.me.node, term=replica.raft.term)
@@ -65,14 +67,14 @@ class ShardAdmin:
         ):
             raise InvalidRequest(
                 "to",
-                f"shard {request.shard} is not handed to {to}, which cannot be called at "
-                f"{self.addresses.of(to)}: kvctl health",
+                f"cannot transfer shard {request.shard} to {to}, "
+                f"which is not reachable at {self.addresses.of(to)}; see kvctl health",
             )
         if to not in replica.raft.progress or not leader.start_transfer(replica.raft, to, now):
             raise InvalidRequest(
                 "to",
-                f"shard {request.shard} cannot be handed to {to[:64] or 'anybody'} now; "
-                f"its replicas are {', '.join(replica.raft.voters)}",
+                f"cannot transfer shard {request.shard} to {to[:64] or 'another node'} now; "
+                f"its voters are {', '.join(replica.raft.voters)}",
             )
         self.driver.wake(request.shard)
         until = now + TRANSFER_WAIT_MAX
@@ -80,17 +82,15 @@ class ShardAdmin:
             await wait_for_change(self.loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
             if replica.is_leader and replica.raft.transfer is None:
                 raise NoLeader(
-                    f"shard {request.shard}: {to} did not take over; {self.me.node} leads still",
+                    f"shard {request.shard}: {to} did not take over, and {self.me.node} is still the leader; "
+                    "try again",
                     shard=request.shard,
                 )
         return cluster_pb2.TransferLeadershipResponse(leader=replica.raft.leader, term=replica.raft.term)
 
     async def superseded(self, request: cluster_pb2.SupersededRequest) -> cluster_pb2.SupersededResponse:
-        """Eventual writes without effect, of the shards that this node holds."""
-        if request.HasField("shard") and request.shard >= self.shard_map.shards:
-            raise InvalidRequest(
-                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
-            )
+        """List the superseded eventual writes in this node's shards, newest first."""
+        check_shard(request.shard, self.shard_map.shards)
         wanted = [request.shard] if request.HasField("shard") else list(self.replicas)
         response = cluster_pb2.SupersededResponse()
         for replica in (self.replicas[shard] for shard in wanted if shard in self.replicas):

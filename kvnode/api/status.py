@@ -1,4 +1,4 @@
-"""Answers `Cluster.Status` and `Cluster.Compact`, which concern only the node that is asked."""
+"""Serves `Cluster.Status` and `Cluster.Compact`, which concern only the node that receives them."""
 
 from __future__ import annotations
 
@@ -85,7 +85,9 @@ class StatusHandlers:
             damaged_shards=self.scrubber.damaged,
             restoring=self.shard_map.is_restoring,
             split_restore=self.split_restore.problem,
-            certificate_expires_s=int(min(one.expires for one in tls.path) - now) if tls else None,
+            certificate_expires_s=int(min(certificate.expires for certificate in tls.path) - now)
+            if tls
+            else None,
             certificate_warning=warning,
             certificate_critical=urgency is Urgency.CRITICAL,
         )
@@ -112,6 +114,6 @@ class StatusHandlers:
 
 
 def _memory_bytes() -> int:
-    """Resident memory of this process."""
+    """Return the resident memory of this process."""
     with open("/proc/self/statm") as statm:
         return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,4 +1,4 @@
-"""Answers `Cluster.Locate`, `Cluster.Topology` and `Cluster.Members`."""
+"""Serves `Cluster.Locate`, `Cluster.Topology` and `Cluster.Members`."""
 
 from __future__ import annotations
 
@@ -33,10 +33,13 @@ class TopologyHandlers:
     status: NodeStatus
 
     async def locate(self, request: cluster_pb2.LocateRequest) -> cluster_pb2.LocateResponse:
-        """Where a key lives. A node that does not hold the shard names the preferred leader."""
+        """Return the shard, leader and replicas of a key.
+
+        A node that does not host the shard reports the preferred leader.
+        """
         key = request.key or request.key_text.encode()
         if not key:
-            raise InvalidRequest("key", "empty; a key has 1 to 400 bytes")
+            raise InvalidRequest("key", "must not be empty; a key has 1 to 400 bytes")
         shard_map = self.shard_map
         shard = shard_map.shard_of(key)
         return cluster_pb2.LocateResponse(
@@ -51,7 +54,7 @@ class TopologyHandlers:
         return known if known or shard in self.replicas else self.shard_map.replicas[shard][0]
 
     async def topology(self, request: cluster_pb2.TopologyRequest) -> cluster_pb2.TopologyResponse:
-        """The shard map, with leaders as this node knows them."""
+        """Return the shard map, with the leaders that this node knows."""
         shard_map = self.shard_map
         response = cluster_pb2.TopologyResponse(
             epoch=shard_map.epoch,
@@ -71,7 +74,7 @@ class TopologyHandlers:
         return response
 
     async def members(self, request: cluster_pb2.MembersRequest) -> cluster_pb2.MembersResponse:
-        """The members, as this node sees them."""
+        """Return the members as this node sees them."""
         return cluster_pb2.MembersResponse(members=self.list_members(), epoch=self.shard_map.epoch)
 
     def list_members(self) -> list[cluster_pb2.Member]:

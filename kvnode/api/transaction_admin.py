@@ -1,4 +1,4 @@
-"""The operators' view of transactions: which are under way on this node's replicas, what they hold, and a way to end one."""
+"""Lets operators list the transactions and locks on this node's replicas, and resolve a stuck transaction."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, two_phase_commit_pb2
+from kvnode.api.validation.kv import check_shard
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import InvalidRequest
@@ -23,7 +24,7 @@ HOT_KEYS_SHOWN_MAX = 100
 
 
 def parse_transaction_id(text: str) -> Txn:
-    """The transaction that "start.id" names. Raises `InvalidRequest`."""
+    """Parse a transaction id of the form START.ID. Raise `InvalidRequest` if it is malformed."""
     start, _, name = text.partition(".")
     try:
         txn = Txn(int(start), bytes.fromhex(name))
@@ -38,7 +39,7 @@ def parse_transaction_id(text: str) -> Txn:
 
 @dataclass(frozen=True, kw_only=True)
 class TransactionAdmin:
-    """`Cluster.Transactions` and `Cluster.ResolveTransaction`."""
+    """Serves `Cluster.Transactions` and `Cluster.ResolveTransaction`."""
 
     me: NodeName
     shard_map: ShardMap
@@ -48,11 +49,8 @@ class TransactionAdmin:
     pushes: Pushes
 
     async def list(self, request: cluster_pb2.TransactionsRequest) -> cluster_pb2.TransactionsResponse:
-        """Under way first, the oldest first; then those that ended, the latest first."""
-        if request.HasField("shard") and request.shard >= self.shard_map.shards:
-            raise InvalidRequest(
-                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
-            )
+        """List the unresolved transactions, oldest first, then any requested finished ones, newest first."""
+        check_shard(request.shard, self.shard_map.shards)
         only = parse_transaction_id(request.transaction_id) if request.transaction_id else None
         replicas = [
             r for shard, r in self.replicas.items() if not request.HasField("shard") or shard == request.shard
@@ -71,10 +69,11 @@ class TransactionAdmin:
             for key, count in self.locks.waited_for(replica.shard).items():
                 found[replica.shard, key] = cluster_pb2.HotKey(shard=replica.shard, key=key, for_locks=count)
         shards = [replica.shard for replica in replicas]
-        for shard, key, count, pace in self.contention.lines():
+        for shard, key, count, hold_time in self.contention.lines():
             if shard in shards and count:
                 hot = found.setdefault((shard, key), cluster_pb2.HotKey(shard=shard, key=key))
-                hot.in_line, hot.turn_ms = count, int(pace * 1000)
+                hot.in_line = count
+                hot.turn_ms = int(hold_time * 1000)
         return sorted(found.values(), key=lambda hot: -(hot.in_line + hot.for_locks))[:HOT_KEYS_SHOWN_MAX]
 
     def _active(self, replica: Replica, only: Txn | None) -> Iterator[cluster_pb2.TransactionInfo]:
@@ -99,34 +98,34 @@ class TransactionAdmin:
                     ),
                     leader=replica.is_leader,
                 )
-        for txn, end in transactions.spreading.items():
+        for txn, outcome in transactions.spreading.items():
             if only in (None, txn):
                 yield cluster_pb2.TransactionInfo(
                     transaction_id=str(txn),
                     shard=shard,
                     state=COMMITTING,
                     anchor=shard,
-                    participants=sorted({shard, *end.unresolved}),
+                    participants=sorted({shard, *outcome.unresolved}),
                     age_ms=int(self.pushes.known_for(shard, txn) * 1000),
-                    unresolved=end.unresolved,
+                    unresolved=outcome.unresolved,
                     leader=replica.is_leader,
                 )
 
     @staticmethod
     def _ended(replica: Replica, only: Txn | None) -> Iterator[cluster_pb2.TransactionInfo]:
-        for txn, end in replica.machine.transactions.ended.items():
+        for txn, outcome in replica.machine.transactions.ended.items():
             if only in (None, txn):
                 yield cluster_pb2.TransactionInfo(
                     transaction_id=str(txn),
                     shard=replica.shard,
-                    state=COMMITTED if end.committed else ABORTED,
+                    state=COMMITTED if outcome.committed else ABORTED,
                     leader=replica.is_leader,
                 )
 
     async def resolve(
         self, request: cluster_pb2.ResolveTransactionRequest
     ) -> cluster_pb2.ResolveTransactionResponse:
-        """Asks the anchor of a transaction that a replica here knows, and has it end wherever it is still under way."""
+        """Resolve a transaction that a local replica knows in all its shards, as its anchor decides."""
         txn = parse_transaction_id(request.transaction_id)
         states = [replica.machine.transactions.state_of(txn) for replica in self.replicas.values()]
         anchor = self._anchor_of(txn)
@@ -137,7 +136,9 @@ class TransactionAdmin:
         ):
             committed = State.COMMITTED in states
         else:
-            raise InvalidRequest("transaction_id", f"{self.me} knows no transaction {txn}; ask another node")
+            raise InvalidRequest(
+                "transaction_id", f"{self.me} has no record of transaction {txn}; ask another node"
+            )
         return cluster_pb2.ResolveTransactionResponse(state=COMMITTED if committed else ABORTED)
 
     def _anchor_of(self, txn: Txn) -> int | None:

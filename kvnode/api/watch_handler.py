@@ -1,4 +1,4 @@
-"""One call of `KV.Watch`: checks its requests as they come, and hands its responses to the transport as that takes them."""
+"""Serves a `KV.Watch` stream: validates its requests and yields responses as the client reads them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from kvnode.grpc_status import abort
 from kvnode.watch.manager import WatchManager
 from kvnode.watch.stream import Stream
 
-REQUESTS_PER_TURN = 16
+REQUESTS_PER_ITERATION = 16
 ENDS_UNREAD_MAX = 10_000
-"""Who asks on and on, and reads none of the refusals, loses its stream."""
+"""A stream is closed when its client keeps starting watches while this many final responses are unread."""
 
 
 class RefusedWatch(NamedTuple):
-    """In place of a request that its caller may not make: the other watches of the stream go on."""
+    """A placeholder for an unauthorized watch request. Only that watch fails, and the stream continues."""
 
     watch: int
     error: KvnodeError
@@ -28,7 +28,10 @@ class RefusedWatch(NamedTuple):
 async def serve_watches(
     watches: WatchManager, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
 ) -> AsyncGenerator[bytes, None]:
-    """The responses, serialized. `shards`: how many the cluster has. `user` is empty if the caller is no user."""
+    """Yield the serialized responses of one stream.
+
+    `shards` is the cluster's shard count. `user` is empty if the caller is not a user.
+    """
     try:
         stream = watches.stream(user)
     except KvnodeError as error:
@@ -40,9 +43,8 @@ async def serve_watches(
         listener.cancel()
         stream.close()
 
-    call.add_done_callback(
-        end
-    )  # (Not `finally`: a generator whose call is cancelled while it yields is left as it is.)
+    # A `finally` block would not run if the call is cancelled while the generator is suspended at `yield`.
+    call.add_done_callback(end)
     while responses := await stream.responses():
         for response in responses:
             yield response
@@ -54,30 +56,32 @@ async def _listen(stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.Wa
     count = 0
     try:
         async for request in requests:
-            _take(stream, shards, request)
+            _handle(stream, shards, request)
             count += 1
-            if count % REQUESTS_PER_TURN == 0:
+            if count % REQUESTS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
     except KvnodeError as error:
         stream.close(error)
-    except Exception as error:  # The transport's: a request that is too large, or cannot be unpacked.
+    except Exception as error:
+        # The transport rejected a request that is too large or cannot be decompressed.
         stream.close(InvalidRequest("request", f"cannot be read: {error}"))
     stream.half_close()
 
 
-def _take(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWatch) -> None:
-    """Raises what ends the whole stream."""
+def _handle(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWatch) -> None:
+    """Handle one request. An error that is raised from here closes the whole stream."""
     if isinstance(request, kv_pb2.WatchRequest) and request.stop:
         stream.end(request.watch)
     elif isinstance(request, kv_pb2.WatchRequest) and request.grant:
         stream.grant(request.watch, request.shard, request.grant)
     elif request.watch in stream.running:
         raise InvalidRequest(
-            "watch", f"number {request.watch} runs on this stream already; give each watch its own"
+            "watch", f"id {request.watch} is already in use on this stream; give each watch its own id"
         )
     elif stream.ends_unread >= ENDS_UNREAD_MAX:
         raise Overloaded(
-            f"{stream.ends_unread} watches of this stream have ended, and its caller has not read that"
+            f"the client has not read the final responses of {stream.ends_unread} watches on this stream; "
+            "read the responses before starting more watches"
         )
     elif isinstance(request, RefusedWatch):
         stream.end(request.watch, request.error)

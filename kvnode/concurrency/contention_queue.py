@@ -1,11 +1,13 @@
-"""Whose turn it is with a key that many transactions read in order to change it.
+"""Queues read-modify-write transactions on contended keys, so that they run one at a time.
 
-Optimistic transactions that meet on one key undo each other: one commits, all others have read in vain. So whoever has lost
-once stands in line for the key. The leader answers one of them at a time, and the next when that one has ended.
+When optimistic transactions collide on a key, one commits and all others must retry. A transaction that has
+failed once therefore asks for a *reservation* on the key, called `Turn` in kv.proto. The leader answers one
+reserved read at a time, and the next one when that transaction has finished.
 
-A turn is advice in the leader's memory. It locks nothing: commits compare what was read in any case, and writes that did not
-ask for a turn go on as ever. If a client dies in its turn, or takes too long, the next one goes on, at the price of one
-attempt at most. TiKV's in-memory pessimistic locks and CockroachDB's unreplicated ones are the same thought.
+A reservation is only a hint in the leader's memory and is not needed for safety. Commits still validate their
+reads, and writes without a reservation are not blocked. If the holder dies or is slow, its reservation
+expires, which costs at most one failed attempt. TiKV's in-memory pessimistic locks and CockroachDB's
+unreplicated locks use the same idea.
 """
 
 from __future__ import annotations
@@ -27,14 +29,16 @@ from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds, Shard
 
 TURN: Seconds = 0.5
-"""How long a turn lasts at most: what a dead client costs the others."""
+"""The lifetime of a reservation, which bounds the delay that a dead client causes."""
 WAIT: Seconds = 1.0
-"""How long a call stands in line at most; who asks again has waited longer than those who came later. So a client notices soon
-that a leader is frozen."""
+"""The longest wait of one call in the queue. It lets a client notice a frozen leader quickly.
+
+A client that retries reports how long it has waited, and so keeps its position.
+"""
 
 
 class _Waiter:
-    """Of one transaction in a line."""
+    """A transaction that waits for a reservation."""
 
     __slots__ = ("future", "since", "transaction")
 
@@ -45,140 +49,152 @@ class _Waiter:
 
 
 class _KeyQueue:
-    """Of one key."""
+    """The holder of one key's reservation and the transactions that wait for it."""
 
-    __slots__ = ("began", "holder", "pace", "places", "shard", "timer")
+    __slots__ = ("began", "hold_time", "holder", "shard", "timer", "waiters")
 
     def __init__(self, shard: Shard) -> None:
         self.shard = shard
         self.holder = b""
         self.began: Seconds = 0.0
-        self.pace: Seconds = 0.0
-        """What a turn takes at best, by the latest ones."""
-        self.places: list[_Waiter] = []
+        self.hold_time: Seconds = 0.0
+        """An optimistic estimate of how long a reservation is held."""
+        self.waiters: list[_Waiter] = []
         self.timer: asyncio.TimerHandle | None = None
 
 
 class ContentionQueue:
-    """Of one node, for the keys that it leads."""
+    """The reservations on keys of the shards that this node leads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, check_serving: Callable[[], None]) -> None:
         self._loop = loop
         self._check_serving = check_serving
-        self._lines: dict[bytes, _KeyQueue] = {}
+        self._queues: dict[bytes, _KeyQueue] = {}
         self._held: dict[bytes, list[bytes]] = {}
-        """Transaction -> the keys that it has a turn with."""
+        """The keys that each transaction has reserved."""
 
     def waiting(self, shard: Shard) -> int:
-        """How many transactions stand in the lines of the shard's keys."""
-        return sum(len(line.places) for line in self._lines.values() if line.shard == shard)
+        """Return the number of transactions that wait for reservations in the shard."""
+        return sum(len(queue.waiters) for queue in self._queues.values() if queue.shard == shard)
 
     def lines(self) -> list[tuple[Shard, bytes, int, Seconds]]:
-        """Each key with a line: its shard, how many stand there, and what a turn takes. The longest first."""
-        found = [(line.shard, key, len(line.places), line.pace) for key, line in self._lines.items()]
-        return sorted(found, key=lambda one: -one[2])
+        """Return the shard, key, queue length and hold time of each reserved key, longest queue first."""
+        found = [
+            (queue.shard, key, len(queue.waiters), queue.hold_time) for key, queue in self._queues.items()
+        ]
+        return sorted(found, key=lambda item: -item[2])
 
     def concerns(self, key: bytes, turn: kv_pb2.Turn) -> bool:
-        """Whether a read with this turn is any different from one without."""
-        return turn.wait or turn.over or key in self._lines
+        """Return True if a read with this `Turn` must go through the queue."""
+        return turn.wait or turn.over or key in self._queues
 
     async def take(self, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
-        """Waits until the key is the transaction's to read.
+        """Wait until the transaction may read the key, and reserve the key if `turn.wait` is set.
 
-        Raises `Conflict` at once for one that does not want to wait, and after `WAIT` for one that does, `Overloaded` for one
-        that would wait in vain, and `NoLeader`.
+        Raises:
+            Conflict: Another transaction has the reservation, and either `turn.wait` is not set or `WAIT_MAX`
+                has passed.
+            Overloaded: The queue is full, or the estimated wait exceeds the transaction's remaining time.
+            NoLeader: This node lost the leadership during the wait.
         """
-        line = self._lines.get(key)
+        queue = self._queues.get(key)
         transaction = turn.transaction
-        if line is not None and line.holder != transaction:
+        if queue is not None and queue.holder != transaction:
             if not turn.wait:
                 raise self._conflict(replica, key)
             context.timeline.enter(LOCK_WAIT)
-            context.timeline.wait_for_key(key, len(line.places))
+            context.timeline.wait_for_key(key, len(queue.waiters))
             with context.parked:
-                await self._stand(line, replica, key, turn, context)
+                await self._wait(queue, replica, key, turn, context)
             context.timeline.enter(ADMISSION)
         elif turn.wait:
-            if line is None:
-                line = self._lines[key] = _KeyQueue(replica.shard)
-                self._begin(line, key, transaction)
+            if queue is None:
+                queue = _KeyQueue(replica.shard)
+                self._queues[key] = queue
+                self._grant(queue, key, transaction)
             self.prolong(key, transaction)
 
-    async def _stand(
-        self, line: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext
+    async def _wait(
+        self, queue: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext
     ) -> None:
         self._check_serving()
         now = self._loop.time()
         shard = replica.shard
-        place = _Waiter(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
-        before = 1 + sum(other.since <= place.since for other in line.places)
+        waiter = _Waiter(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
+        ahead = 1 + sum(other.since <= waiter.since for other in queue.waiters)
         within = turn.within_ms / 1000 if turn.within_ms else context.deadline - now
         limits.admit(
-            len(line.places) + 1,
+            len(queue.waiters) + 1,
             limits.TURNS_PER_KEY_MAX,
-            f"transactions stand in line for key {key!r}",
+            f"transactions are queued for key {key!r}",
             shard=shard,
         )
-        if before * line.pace > within:
-            busy = f"{before} transactions stand in line for key {key!r}, which takes some {before * line.pace:.1f} s"
-            error = Overloaded(f"{busy}; nothing was read", shard=shard)
-            error.retry_after_ms = int(1000 * before * line.pace)
+        if ahead * queue.hold_time > within:
+            busy = (
+                f"{ahead} transactions are queued for key {key!r}, "
+                f"and the estimated wait of {ahead * queue.hold_time:.1f} s exceeds the timeout"
+            )
+            error = Overloaded(f"{busy}; nothing was read, try again later", shard=shard)
+            error.retry_after_ms = int(1000 * ahead * queue.hold_time)
             raise error
-        insort(line.places, place, key=lambda one: one.since)
+        insort(queue.waiters, waiter, key=lambda item: item.since)
         try:
             await wait_for_change(
-                place.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader
+                waiter.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader
             )
         except BaseException:
-            if line.holder == place.transaction:
-                self._next(line, key)
+            if queue.holder == waiter.transaction:
+                self._grant_next(queue, key)
             raise
         finally:
-            if place in line.places:
-                line.places.remove(place)
-        if line.holder != place.transaction:
+            if waiter in queue.waiters:
+                queue.waiters.remove(waiter)
+        if queue.holder != waiter.transaction:
             if replica.takes_proposals:
                 raise self._conflict(replica, key)
-            raise NoLeader(f"shard {shard}: this node no longer leads it; try again", shard=shard)
+            raise NoLeader(f"shard {shard}: this node is no longer the leader; try again", shard=shard)
 
     @staticmethod
     def _conflict(replica: Replica, key: bytes) -> Conflict:
-        return Conflict(f"other transactions stand in line for key {key!r}", shard=replica.shard)
+        return Conflict(
+            f"other transactions are queued for key {key!r}; retry the transaction", shard=replica.shard
+        )
 
     def prolong(self, key: bytes, transaction: bytes) -> None:
-        """The transaction's turn lasts from now: it gets its answer only now."""
-        line = self._lines.get(key)
-        if line is not None and line.holder == transaction:
-            if line.timer is not None:
-                line.timer.cancel()
-            line.timer = self._loop.call_later(TURN, self._next, line, key)
+        """Restart the reservation's timer, so that the read itself does not use up the holder's time."""
+        queue = self._queues.get(key)
+        if queue is not None and queue.holder == transaction:
+            if queue.timer is not None:
+                queue.timer.cancel()
+            queue.timer = self._loop.call_later(TURN, self._grant_next, queue, key)
 
     def end(self, transaction: bytes, shard: Shard | None = None) -> None:
-        """The transaction has ended here, or has its locks in this shard: the next ones' turn."""
+        """Release the transaction's reservations in one shard, or in all shards if `shard` is None."""
         for key in tuple(self._held.get(transaction, ())):
-            line = self._lines[key]
-            if shard in (None, line.shard):
-                self._next(line, key)
+            queue = self._queues[key]
+            if shard in (None, queue.shard):
+                self._grant_next(queue, key)
 
-    def _begin(self, line: _KeyQueue, key: bytes, transaction: bytes) -> None:
-        line.holder, line.began = transaction, self._loop.time()
+    def _grant(self, queue: _KeyQueue, key: bytes, transaction: bytes) -> None:
+        queue.holder = transaction
+        queue.began = self._loop.time()
         self._held.setdefault(transaction, []).append(key)
 
-    def _next(self, line: _KeyQueue, key: bytes) -> None:
-        """The turn is over."""
-        if line.timer is not None:
-            line.timer.cancel()
-        took = self._loop.time() - line.began
-        line.pace = estimate_hold_time(line.pace, took)
-        held = self._held.get(line.holder)
+    def _grant_next(self, queue: _KeyQueue, key: bytes) -> None:
+        """End the current reservation and grant it to the next waiter, if there is one."""
+        if queue.timer is not None:
+            queue.timer.cancel()
+        took = self._loop.time() - queue.began
+        queue.hold_time = estimate_hold_time(queue.hold_time, took)
+        held = self._held.get(queue.holder)
         if held is not None:
             held.remove(key)
             if not held:
-                del self._held[line.holder]
-        if not line.places:
-            del self._lines[key]
+                del self._held[queue.holder]
+        if not queue.waiters:
+            del self._queues[key]
             return
-        place = line.places.pop(0)
-        self._begin(line, key, place.transaction)
-        self.prolong(key, place.transaction)
-        resolve(place.future, None)
+        waiter = queue.waiters.pop(0)
+        self._grant(queue, key, waiter.transaction)
+        self.prolong(key, waiter.transaction)
+        resolve(waiter.future, None)

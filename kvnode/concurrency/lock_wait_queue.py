@@ -1,11 +1,14 @@
-"""Waiting for the locks of transactions, on the node that wants something done.
+"""Makes requests wait for the locks of transactions, and prevents deadlocks with wound-wait.
 
-Owns who waits, in which order they go on, and wound-wait: an older transaction has younger ones that are in its way pushed, a
-younger one waits. The locks themselves are in the shard's replicated state; here nothing survives, and nothing need.
+An older transaction pushes the younger ones that block it, and a younger one waits. The locks are part of the
+shard's replicated state. The queues are only in memory and need not survive a restart.
 
-Invariants: whoever waits for ever waits for somebody older (`protocol/two_phase_commit/locks.py`); who waited longest goes on
-first; a strong read waits only for votes at or below its index, so later transactions cannot hold it up. (A read of several
-rows also waits for a later vote, where a row that it saw is newer than that vote: else the rows would be no one state.)
+Invariants:
+- A transaction waits indefinitely only for an older one (`protocol/two_phase_commit/locks.py`).
+- The request that has waited longest proceeds first.
+- A strong read waits only for prepares at or below its read index, so later transactions cannot starve it. A
+  read of several rows also waits for a later prepare if it saw a newer row, because the rows would otherwise
+  be inconsistent.
 """
 
 from __future__ import annotations
@@ -29,25 +32,25 @@ from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
 
 WOUND_AFTER: Seconds = 0.05
-"""How long an older transaction waits at least for a younger one that may be about to end, before it has it pushed."""
-WOUND_AFTER_PACES = 4
-"""The same, in what a transaction takes here lately: on a busy node all take longer."""
-PACE_WEIGHT = 0.1
+"""The minimum time that an older transaction lets a younger one finish before it pushes it."""
+WOUND_AFTER_HOLD_TIMES = 4
+"""The same delay as a multiple of the mean hold time, because all transactions take longer on a busy node."""
+HOLD_TIME_WEIGHT = 0.1
 
 
-class _Line:
-    """The queue of one shard with what is as good as locked in it. As a token it hears of locks that were given back."""
+class _ShardQueue:
+    """The lock queue and claims of one shard. As a `Waiter`, it is notified when locks are released."""
 
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.queue = LockQueue()
         self.claims = LockTable()
-        """Of transactions whose turn it is, and whose votes are on their way through the log."""
-        self.waiters = limits.SharedLimit("requests wait for transactions", shard=replica.shard)
-        """Counts the requests in the queue, and the reads that wait for the end of a transaction."""
+        """The locks promised to dequeued transactions whose prepares are not applied yet."""
+        self.waiters = limits.SharedLimit("requests are waiting for locks", shard=replica.shard)
+        """The count of queued requests and of reads that wait for a transaction to finish."""
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
-        """Who is in the way of `wanted`."""
+        """Return the transactions other than `me` whose locks or claims conflict with `wanted`."""
         locks = self.replica.machine.transactions.locks
         claims = self.claims
         if not locks and not claims:
@@ -55,12 +58,16 @@ class _Line:
         return locks.conflicts(wanted, me) + claims.conflicts(wanted, me)
 
     def claim(self, me: Txn, wanted: Locks) -> None:
-        """Nobody else need try the same locks. (The same request may be here twice at once: the log tells them apart.)"""
+        """Claim the locks, so that other requests do not propose entries that would fail on them.
+
+        Duplicates of one request may arrive concurrently. They share the claim, and the log deduplicates
+        them.
+        """
         if me not in self.claims and not self.claims.conflicts(wanted):
             self.claims.take(me, wanted)
 
     def wake(self) -> None:
-        """Has those go on who can."""
+        """Wake the waiters whose locks are free."""
         for waiter in self.queue.take_next(lambda wanted, me: not self.conflicts(wanted, me)):
             if waiter.me is not None:
                 self.claim(waiter.me, waiter.wanted)
@@ -69,21 +76,21 @@ class _Line:
             self.replica.waits.for_end(self)
 
     def done(self) -> bool:
-        """Never: see `tokens.Token`."""
+        """Return False, because the queue always wants to be notified. See `runtime.waiters.Waiter`."""
         return False
 
     def set_result(self, _: object, /) -> None:
-        """Something was given back."""
+        """Handle a release of locks."""
         self.wake()
 
     def set_exception(self, error: object, /) -> None:
-        """Nothing will be given back here any more: each looks for itself."""
+        """Wake all waiters to recheck their state, because this replica will release no more locks."""
         for waiter in self.queue:
             resolve(waiter.token, None)
 
 
 class LockWaitQueue:
-    """Of one node, over all its shards."""
+    """The lock queues of all shards on this node."""
 
     def __init__(
         self,
@@ -92,154 +99,172 @@ class LockWaitQueue:
         check_serving: Callable[[], None],
         push: Callable[[Shard, Txn], None],
     ) -> None:
-        """`check_serving` raises where it would be in vain to wait: the node stops."""
+        """Create the queues. `check_serving` must raise an error if the node is stopping."""
         self._loop = loop
         self._clock = clock
         self._check_serving = check_serving
-        self.lines: dict[Shard, _Line] = {}
+        self.lines: dict[Shard, _ShardQueue] = {}
         self.pace: Seconds = 0.0
-        """What a transaction takes from its turn to its decision, in the mean of the latest."""
-        self._best: Seconds = 0.0
-        """The same at best."""
+        """The moving average of the time from a transaction's first lock to its decision."""
+        self._best_hold_time: Seconds = 0.0
+        """An optimistic estimate of the same time."""
         self.push = push
-        """Has a transaction that is prepared in the shard decided, as an abort if it must be; see `Pushes.push`."""
+        """A callback that resolves a prepared transaction, or aborts it if undecided. See `Pushes.push`."""
 
     def waiting(self, shard: Shard) -> int:
-        """How many wait for locks of the shard."""
-        line = self.lines.get(shard)
-        return line.waiters.total if line else 0
+        """Return the number of requests that wait for locks in the shard."""
+        shard_queue = self.lines.get(shard)
+        return shard_queue.waiters.total if shard_queue else 0
 
     def on_decided(self, took: Seconds) -> None:
-        """A transaction that this node coordinates took so long from its turn to its decision."""
-        self.pace += PACE_WEIGHT * (took - self.pace)
-        self._best = estimate_hold_time(self._best, took)
+        """Record the time from a locally coordinated transaction's first lock to its decision."""
+        self.pace += HOLD_TIME_WEIGHT * (took - self.pace)
+        self._best_hold_time = estimate_hold_time(self._best_hold_time, took)
 
     def check_time(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
-        """Raises `Overloaded`, with a time to come back, if those that come first will take longer."""
-        line = self.lines.get(replica.shard)
-        count = line.queue.count_ahead(wanted) if line and len(line.queue) else 0
-        wait = count * self._best
+        """Raise `Overloaded` with a retry delay if the estimated wait for these locks ends after `until`."""
+        shard_queue = self.lines.get(replica.shard)
+        count = shard_queue.queue.count_ahead(wanted) if shard_queue and len(shard_queue.queue) else 0
+        wait = count * self._best_hold_time
         if count and self._loop.time() + wait > until:
-            busy = f"{count} transactions wait for the same keys, which takes some {wait:.1f} s"
+            busy = (
+                f"{count} transactions are waiting for the same keys, "
+                f"and the estimated wait of {wait:.1f} s exceeds the timeout"
+            )
             error = Overloaded(f"shard {replica.shard}: {busy}; nothing was stored", shard=replica.shard)
             error.retry_after_ms = int(wait * 1000)
             raise error
 
     def waited_for(self, shard: Shard) -> Counter[bytes]:
-        """How many writes and transactions wait for each key of the shard."""
-        line = self.lines.get(shard)
-        waiters = line.queue if line else ()
+        """Return the number of queued writes and transactions for each key of the shard."""
+        shard_queue = self.lines.get(shard)
+        waiters = shard_queue.queue if shard_queue else ()
         return Counter(key for waiter in waiters for key in (*waiter.wanted.writes, *waiter.wanted.reads))
 
     def forget_departed(self, replicas: Mapping[Shard, Replica]) -> None:
-        """Drop the queues of replicas that are no longer among `replicas`, because a queue keeps its replica in memory."""
-        for shard, line in list(self.lines.items()):
-            if replicas.get(shard) is not line.replica:
+        """Drop the queues of replicas that are not in `replicas`, so that those replicas can be freed."""
+        for shard, shard_queue in list(self.lines.items()):
+            if replicas.get(shard) is not shard_queue.replica:
                 del self.lines[shard]
 
-    def _line(self, replica: Replica) -> _Line:
-        line = self.lines.get(replica.shard)
-        if line is None or line.replica is not replica:
-            line = self.lines[replica.shard] = _Line(replica)
-        return line
+    def _queue_of(self, replica: Replica) -> _ShardQueue:
+        shard_queue = self.lines.get(replica.shard)
+        if shard_queue is None or shard_queue.replica is not replica:
+            shard_queue = _ShardQueue(replica)
+            self.lines[replica.shard] = shard_queue
+        return shard_queue
 
-    # ---- strong writes and votes ------------------------------------------------------------------------------------
+    # ---- strong writes and prepares ------------------------------------------------------------------------
 
     def age(self) -> Txn:
-        """The age of a request that is not a transaction and arrives now."""
+        """Return the wound-wait priority of a request that arrives now and is not a transaction."""
         return Txn(self._clock(), b"")
 
     def are_free(self, replica: Replica, wanted: Locks) -> bool:
-        """Whether a write of `wanted` need not wait."""
-        line = self.lines.get(replica.shard)
-        if line is None:
+        """Return True if no lock or claim conflicts with `wanted`."""
+        shard_queue = self.lines.get(replica.shard)
+        if shard_queue is None:
             return not replica.machine.transactions.locks.conflicts(wanted)
-        return not line.conflicts(wanted, None)
+        return not shard_queue.conflicts(wanted, None)
 
     async def until_free(
         self, replica: Replica, wanted: Locks, context: RequestContext, age: Txn, me: Txn | None = None
     ) -> None:
-        """Waits until nothing is in the way of `wanted`. `me`: the transaction that wants to hold it. It may wound others, need
-        not wait any more when it has ended here, and has a claim afterwards, until `give_back`.
+        """Wait until no lock or claim conflicts with `wanted`.
 
-        Raises `DeadlineExpired` naming who holds what, `NoLeader` when this node leads no more, `Overloaded`.
+        `age` is the request's priority in the queue. `me` is the transaction that wants the locks, if any. It
+        may wound younger transactions, and it stops waiting if it is resolved in this shard. After the wait
+        it has a claim on the locks until `release` is called.
+
+        Raises:
+            DeadlineExpired: The deadline expired. The message names the lock holder.
+            NoLeader: This node is no longer the leader.
+            Overloaded: Too many requests are waiting.
         """
-        line = self._line(replica)
-        if not line.conflicts(wanted, me) and (me is None or not len(line.queue)):
+        shard_queue = self._queue_of(replica)
+        if not shard_queue.conflicts(wanted, me) and (me is None or not len(shard_queue.queue)):
             if me is not None:
-                line.claim(me, wanted)
+                shard_queue.claim(me, wanted)
             return
-        wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_PACES * self.pace)
-        latest = context.deadline
+        wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_HOLD_TIMES * self.pace)
+        deadline = context.deadline
         context.timeline.enter(LOCK_WAIT)
-        hot = next(
-            (key for key in (*wanted.writes, *wanted.reads) if line.conflicts(Locks(writes=(key,)), me)), b""
+        hot_key = next(
+            (
+                key
+                for key in (*wanted.writes, *wanted.reads)
+                if shard_queue.conflicts(Locks(writes=(key,)), me)
+            ),
+            b"",
         )
-        context.timeline.wait_for_key(hot, len(line.queue))
+        context.timeline.wait_for_key(hot_key, len(shard_queue.queue))
         while True:
             if me is not None and replica.machine.transactions.end_of(me) is not None:
                 return
             now = self._loop.time()
-            if now >= latest:
+            if now >= deadline:
                 raise DeadlineExpired(
-                    self._late(replica, line.conflicts(wanted, me)) + "; nothing was stored"
+                    self._timeout_message(replica, shard_queue.conflicts(wanted, me)) + "; nothing was stored"
                 )
             if not replica.takes_proposals:
                 raise NoLeader(
-                    f"shard {replica.shard}: this node no longer leads it; try again", shard=replica.shard
+                    f"shard {replica.shard}: this node is no longer the leader; try again",
+                    shard=replica.shard,
                 )
             if me is not None and now >= wound_at:
-                for holder in wounded_by(me, line.conflicts(wanted, me)):
+                for holder in wounded_by(me, shard_queue.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
-            until = wound_at if me is not None and now < wound_at else latest
-            with self._admitted(line, context):
-                if await self._is_next(line, age, wanted, me, min(until, latest)):
+            until = wound_at if me is not None and now < wound_at else deadline
+            with self._admitted(shard_queue, context):
+                if await self._wait_in_queue(shard_queue, age, wanted, me, min(until, deadline)):
                     break
         context.timeline.enter(ADMISSION)
 
     def give_back(self, replica: Replica, me: Txn) -> None:
-        """The transaction's vote is in the log, where it has the locks, or it will not come."""
-        line = self.lines.get(replica.shard)
-        if line is not None and me in line.claims:
-            line.claims.release(me)
-            line.wake()
+        """Release the transaction's claim, because its prepare was applied or will not be proposed."""
+        shard_queue = self.lines.get(replica.shard)
+        if shard_queue is not None and me in shard_queue.claims:
+            shard_queue.claims.release(me)
+            shard_queue.wake()
 
-    # ---- reads ------------------------------------------------------------------------------------------------------
+    # ---- reads ---------------------------------------------------------------------------------------------
 
     async def until_readable(
-        self, replica: Replica, what: bytes | Interval, index: Index, context: RequestContext
+        self, replica: Replica, keys: bytes | Interval, index: Index, context: RequestContext
     ) -> None:
-        """Waits until the transactions that had locked the key, or a key of the interval, for writing by a vote at or below
-        `index` have ended on this replica. Raises `DeadlineExpired` naming them."""
+        """Wait until no transaction that was prepared at or below `index` has a write lock on `keys`.
+
+        Raise `DeadlineExpired`, which names the lock holder, if the deadline expires first.
+        """
         if not replica.machine.transactions.locks:
             return
-        latest = context.deadline
-        if not self.blocks(replica, what, index):
+        deadline = context.deadline
+        if not self.blocks(replica, keys, index):
             return
         context.timeline.enter(LOCK_WAIT)
-        while blocking := self._blocking(replica, what, index):
-            if self._loop.time() >= latest:
-                raise DeadlineExpired(self._late(replica, blocking))
+        while blocking := self._blocking(replica, keys, index):
+            if self._loop.time() >= deadline:
+                raise DeadlineExpired(self._timeout_message(replica, blocking))
             await self._until_release(replica, context)
         context.timeline.enter(REPLY)
 
-    def blocks(self, replica: Replica, what: bytes | Interval, index: Index) -> bool:
-        """Whether `until_readable` would wait."""
-        return bool(replica.machine.transactions.locks) and bool(self._blocking(replica, what, index))
+    def blocks(self, replica: Replica, keys: bytes | Interval, index: Index) -> bool:
+        """Return True if `until_readable` would wait."""
+        return bool(replica.machine.transactions.locks) and bool(self._blocking(replica, keys, index))
 
     @staticmethod
-    def _blocking(replica: Replica, what: bytes | Interval, index: Index) -> tuple[Txn, ...]:
+    def _blocking(replica: Replica, keys: bytes | Interval, index: Index) -> tuple[Txn, ...]:
         transactions = replica.machine.transactions
-        if isinstance(what, bytes):
-            writer = transactions.locks.writer(what)
+        if isinstance(keys, bytes):
+            writer = transactions.locks.writer(keys)
             writers: tuple[Txn, ...] = () if writer is None else (writer,)
         else:
-            writers = tuple(dict.fromkeys(transactions.locks.writers_within(what)))
+            writers = tuple(dict.fromkeys(transactions.locks.writers_within(keys)))
         return tuple(txn for txn in writers if transactions.prepared[txn].index <= index)
 
     @staticmethod
     def lowest_vote(replica: Replica, wanted: Locks) -> Index | None:
-        """The index of the first vote, of those whose transactions are under way, to write anything of `wanted`."""
+        """Return the lowest prepare index of the transactions with write locks on `wanted`, if any."""
         transactions = replica.machine.transactions
         if not transactions.locks:
             return None
@@ -251,7 +276,10 @@ class LockWaitQueue:
     async def until_quiet(
         self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext
     ) -> bool:
-        """Waits until nobody has locked anything of `wanted` for writing, at most so many times; False: still locked."""
+        """Wait until nothing in `wanted` is write-locked.
+
+        Return False if it is still locked after `rounds_max` wake-ups or at the deadline.
+        """
         reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
         for _ in range(rounds_max):
             if not replica.machine.transactions.locks.conflicts(reads):
@@ -261,16 +289,18 @@ class LockWaitQueue:
             await self._until_release(replica, context)
         return not replica.machine.transactions.locks.conflicts(reads)
 
-    # ---- waiting ----------------------------------------------------------------------------------------------------
+    # ---- waiting -------------------------------------------------------------------------------------------
 
-    async def _is_next(self, line: _Line, age: Txn, wanted: Locks, me: Txn | None, until: Seconds) -> bool:
-        """Waits for its turn in the line; False: it has not come by `until`, or the shard's leader has changed."""
-        replica = line.replica
+    async def _wait_in_queue(
+        self, shard_queue: _ShardQueue, age: Txn, wanted: Locks, me: Txn | None, until: Seconds
+    ) -> bool:
+        """Wait in the queue for the locks. Return False if `until` passes or the leader changes first."""
+        replica = shard_queue.replica
         future: asyncio.Future[None] = self._loop.create_future()
         waiter = Waiter(age, wanted, me, future)
-        line.queue.add(waiter)
-        replica.waits.for_end(line)
-        line.wake()
+        shard_queue.queue.add(waiter)
+        replica.waits.for_end(shard_queue)
+        shard_queue.wake()
         try:
             await wait_for_change(future, until, [replica.waits], ShardWaiters.for_leader)
         except BaseException:
@@ -278,12 +308,12 @@ class LockWaitQueue:
                 self.give_back(replica, me)
             raise
         finally:
-            line.queue.remove(waiter)
+            shard_queue.queue.remove(waiter)
         return waiter.is_next
 
     async def _until_release(self, replica: Replica, context: RequestContext) -> None:
-        """Waits until a transaction has ended in the shard, its leader has changed, or the deadline has come."""
-        with self._admitted(self._line(replica), context):
+        """Wait until a transaction in the shard is resolved, the leader changes, or the deadline expires."""
+        with self._admitted(self._queue_of(replica), context):
             await wait_for_change(
                 self._loop.create_future(),
                 context.deadline,
@@ -293,24 +323,28 @@ class LockWaitQueue:
             )
 
     @contextmanager
-    def _admitted(self, line: _Line, context: RequestContext) -> Iterator[None]:
-        """Park the request and count it among the shard's waiters. Raises `Overloaded`."""
+    def _admitted(self, shard_queue: _ShardQueue, context: RequestContext) -> Iterator[None]:
+        """Park the request and count it as a waiter. Raise `Overloaded` if the shard has too many."""
         self._check_serving()
-        line.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)
+        shard_queue.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)
         try:
             with context.parked:
                 yield
         finally:
-            line.waiters.release(context.user)
+            shard_queue.waiters.release(context.user)
 
-    def _late(self, replica: Replica, holders: tuple[Txn, ...]) -> str:
+    def _timeout_message(self, replica: Replica, holders: tuple[Txn, ...]) -> str:
         if not holders:
-            return f"shard {replica.shard}: the deadline passed while older transactions waited for what was asked for"
+            return (
+                f"shard {replica.shard}: the deadline expired while older transactions were waiting for the "
+                "requested keys"
+            )
         prepared = replica.machine.transactions.prepared.get(holders[0])
-        who = f"transaction {holders[0]}" + (
+        holder = f"transaction {holders[0]}" + (
             f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
         )
         more = f" and {len(holders) - 1} more" if len(holders) > 1 else ""
         return (
-            f"shard {replica.shard}: the deadline passed while {who}{more} held a lock on what was asked for"
+            f"shard {replica.shard}: the deadline expired while {holder}{more} held a lock on the requested "
+            "keys"
         )

@@ -1,6 +1,7 @@
-"""How long those who come first will take: what one of them takes at best, by the latest ones.
+"""Estimates how long a transaction holds a key, in order to predict the wait in a queue.
 
-Whoever would wait in vain even then is refused at once. Nobody is refused because of a few slow ones.
+The estimate is optimistic: it falls immediately and rises slowly. A request is rejected early only if it
+would miss its deadline even in the best case, so a few slow transactions cause no rejections.
 """
 
 from __future__ import annotations
@@ -8,9 +9,9 @@ from __future__ import annotations
 from kvnode.types import Seconds
 
 GROWTH = 1.1
-"""How fast it follows when all take longer: twice the pace after some seven of them."""
+"""The largest factor by which one sample raises the estimate. About seven slow samples double it."""
 
 
 def estimate_hold_time(before: Seconds, took: Seconds) -> Seconds:
-    """The pace after one that took so long; `before` 0: there was none."""
+    """Return the estimate after a sample of `took` seconds. `before` is the previous estimate, or 0."""
     return min(took, before * GROWTH) if before else took

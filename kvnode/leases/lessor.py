@@ -1,7 +1,8 @@
-"""Makes time pass in the shards that this node leads: one kind of entry renews leases, ends what is due, and logs the age.
+"""Proposes the log entries that renew leases, expire keys and advance a shard's lease time.
 
-A shard has one such entry under way at a time, and it has room in every queue: however many renew, and however busy the node
-is, renewals cost twenty entries a second at most and are not refused for other work (invariant 21).
+One kind of entry does all three. A shard has at most one such entry in flight, and it bypasses the queue
+limits. Renewals therefore cost at most twenty entries per second, regardless of the number of clients, and
+other load cannot cause their rejection (invariant 21).
 """
 
 from __future__ import annotations
@@ -20,26 +21,26 @@ from kvnode.shard.apply_result import Expired
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 
-AGE_LOGGED_EVERY_MS = 1_000
-"""While anything waits for it. So much of its age a shard loses with a leader."""
+LEASE_TIME_LOG_INTERVAL_MS = 1_000
+"""The interval for logging the lease time while anything can expire. A leader change loses this much."""
 
 
-class Tick:
-    """The renewals of one entry, and who waits for it; as a token it hears what became of it."""
+class RenewalBatch:
+    """The renewals that share one log entry, and their futures. It is the entry's `Waiter`."""
 
     def __init__(self) -> None:
         self.leases: dict[int, None] = {}
         self.waiting: list[asyncio.Future[Expired]] = []
-        self.is_over = False
+        self.is_done = False
         self.on_full: Callable[[], None] = lambda: None
 
     def done(self) -> bool:
-        """See `tokens.Token`."""
-        return self.is_over
+        """Return True if the entry has a result."""
+        return self.is_done
 
     def set_result(self, outcome: Expired | KvnodeError, /) -> None:
-        """See `tokens.Token`."""
-        self.is_over = True
+        """Pass the entry's result or error to all waiting renewals."""
+        self.is_done = True
         for future in self.waiting:
             resolve(future, outcome)
         if isinstance(outcome, Expired) and outcome.is_full:
@@ -56,21 +57,24 @@ class Lessor(Subsystem):
         self._space = space
         self._monotonic = monotonic
         self._loop = local.driver.loop
-        self._next: dict[Shard, Tick] = {}
-        self._last: dict[Shard, Tick] = {}
+        self._next: dict[Shard, RenewalBatch] = {}
+        self._last: dict[Shard, RenewalBatch] = {}
 
     def renew(self, shard: Shard, leases: Sequence[int]) -> asyncio.Future[Expired]:
-        """Renew living leases with the shard's next entry, which names each of them once. Raises why this node cannot write."""
+        """Add active leases to the shard's next entry, and return a future for that entry's result.
+
+        Raise `Unavailable` or `NoSpace` if this node cannot write.
+        """
         self._local.intake.check_writable()
-        tick = self._next.setdefault(shard, Tick())
+        tick = self._next.setdefault(shard, RenewalBatch())
         tick.leases.update(dict.fromkeys(leases))
         tick.waiting.append(self._loop.create_future())
         return tick.waiting[-1]
 
     def tick(self) -> None:
-        """Proposes what is due."""
+        """Propose an entry in each shard that has waiting renewals, due expirations or lease time to log."""
         for shard in {**self._local.replicas, **self._next}:
-            with suppress(DamagedRow):  # Until it is repaired.
+            with suppress(DamagedRow):  # Skip the shard until the row is repaired.
                 self._step(shard)
 
     def _step(self, shard: Shard) -> None:
@@ -78,7 +82,7 @@ class Lessor(Subsystem):
         if replica is None or not replica.is_leader:
             if shard in self._next:
                 self._next.pop(shard).set_exception(
-                    NoLeader(f"shard {shard}: its leader has changed; try again", shard=shard)
+                    NoLeader(f"shard {shard}: this node is no longer the leader; try again", shard=shard)
                 )
             return
         expiry = replica.machine.expiry
@@ -90,23 +94,24 @@ class Lessor(Subsystem):
         ):
             replica.lease_clock.start(raft.term, expiry.age_ms, self._monotonic)
         age_ms = replica.age_ms()
-        is_busy = shard in self._last and not self._last[shard].is_over
+        is_busy = shard in self._last and not self._last[shard].is_done
         if is_busy or not replica.takes_proposals or self._local.driver.out_of_space:
             return
         if shard not in self._next and not expiry.is_idle and self._space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
-        runs = age_ms > 0 and not expiry.is_idle
+        is_clock_running = age_ms > 0 and not expiry.is_idle
         if shard in self._next or (
-            runs and (age_ms >= expiry.age_ms + AGE_LOGGED_EVERY_MS or expiry.has_due(age_ms))
+            is_clock_running
+            and (age_ms >= expiry.age_ms + LEASE_TIME_LOG_INTERVAL_MS or expiry.has_due(age_ms))
         ):
             self._propose(replica, age_ms)
 
     def _propose(self, replica: Replica, age_ms: int) -> None:
         shard = replica.shard
-        tick = self._last[shard] = self._next.pop(shard, Tick())
-        tick.on_full = lambda: self._step(
-            shard
-        )  # The tick outlives a replica that moves away, and must not keep it in memory.
+        tick = self._next.pop(shard, RenewalBatch())
+        self._last[shard] = tick
+        # Capture only the shard: this object outlives a replica that moves away, and must not keep it alive.
+        tick.on_full = lambda: self._step(shard)
         expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=age_ms, expire=expire)
         replica.propose([(tick, command.SerializeToString())], self._loop.time())

@@ -1,4 +1,4 @@
-"""`KV.Grant`, `Renew`, `Revoke` and `Leases`, on checked requests: each shard's part is served by its leader."""
+"""Serves `KV.Grant`, `Renew`, `Revoke` and `Leases` by routing each shard's part to its leader."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import REPLY, SHARD_READS, WAL_QUEUE
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.space import Space
@@ -30,12 +31,14 @@ Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 
 
 class LeaseRouter:
-    """All of them may be asked again, whatever became of the first attempt."""
+    """Serves validated lease requests. All of them are safe to retry after any outcome."""
 
-    def __init__(self, router: Router, timekeeper: Lessor, space: Space, clock_drift_max: float) -> None:
+    def __init__(
+        self, router: Router, local: LocalReplicas, lessor: Lessor, space: Space, clock_drift_max: float
+    ) -> None:
         self._router = router
-        self._local = router.local
-        self._timekeeper = timekeeper
+        self._local = local
+        self._lessor = lessor
         self._space = space
         self._drift = clock_drift_max
 
@@ -55,23 +58,24 @@ class LeaseRouter:
             context.timeline.enter(SHARD_READS)
             context = context.untimed()
         parts = [self._at_leader(shard, serve, request, context) for shard, request in requests.items()]
-        # A failure waits for the other parts, because the request counts against its caller's limit only until it returns.
-        answers: list[T] = []
+        # Wait for all parts even if one fails, because the request counts against its caller's limit only
+        # until it returns.
+        responses: list[T] = []
         for outcome in await asyncio.gather(*parts, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
-            answers.append(outcome)
-        return answers
+            responses.append(outcome)
+        return responses
 
     async def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
-        """One entry."""
+        """Grant a lease in the shard of the request's key."""
         return await self._at_leader(self._router.map.shard_of(request.key), self._grant, request, context)
 
     async def _grant(
         self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
     ) -> kv_pb2.GrantResponse:
         count = len(replica.machine.expiry.leases.living) + 1
-        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
+        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases are active", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
         granted = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
         assert isinstance(granted, Granted)
@@ -81,49 +85,51 @@ class LeaseRouter:
         )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
-        """In each shard with the next entry of its `Lessor`."""
+        """Renew leases with the next `Lessor` entry of each of their shards."""
         parts: dict[Shard, list[int]] = {}
         for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
-        answers = await self._at_leaders(requests, self._renew, replace(context, is_renewal=True))
+        responses = await self._at_leaders(requests, self._renew, replace(context, is_renewal=True))
         return kv_pb2.RenewResponse(
-            ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served
+            ended=[lease for response in responses for lease in response.ended], served=responses[0].served
         )
 
     async def _renew(
         self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext
     ) -> kv_pb2.RenewResponse:
-        """Put only living leases into the log, so that invented ids take no room there (invariant 21).
+        """Renew the leases of one shard.
 
-        A new or deposed leader may lack a grant. So a lease counts as ended only if it is unknown after an entry or a ReadIndex
-        round that began after the request arrived.
+        Only active leases are logged, so made-up ids use no space (invariant 21).
+
+        A new or deposed leader may not have applied a grant. A lease is therefore reported as ended only if
+        it is still unknown after a log entry or a ReadIndex round that began after the request arrived.
         """
-        renewed = await self._renew_living(replica, request.leases, context)
+        renewed = await self._renew_active(replica, request.leases, context)
         if renewed is None:
             await self._router.read_index(replica, context)
             renewed = set()
         rest = [lease for lease in request.leases if lease not in renewed]
-        renewed |= await self._renew_living(replica, rest, context) or set()
+        renewed |= await self._renew_active(replica, rest, context) or set()
         ended = [lease for lease in rest if lease not in renewed]
         return kv_pb2.RenewResponse(ended=ended, served=self._local.served(replica, STRONG, b""))
 
-    async def _renew_living(
+    async def _renew_active(
         self, replica: Replica, leases: Sequence[int], context: RequestContext
     ) -> set[int] | None:
-        """Return the leases that were renewed, or None if the replica knows none of them and has written no entry."""
+        """Return the leases that were renewed, or None if none was active and so no entry was proposed."""
         living = replica.machine.expiry.leases.living
         known = [lease for lease in leases if lease in living]
         if not known:
             return None
         context.timeline.enter(WAL_QUEUE)
-        applied = self._timekeeper.renew(replica.shard, known)
+        applied = self._lessor.renew(replica.shard, known)
         outcome = await wait_for_outcome(applied, context.deadline, lambda: self._local.late_write(replica))
         context.timeline.enter(REPLY)
         return {lease for lease in known if lease not in outcome.unknown}
 
     async def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
-        """As many entries as its keys take."""
+        """Revoke a lease and delete its keys, which may take several log entries."""
         return await self._at_leader(shard_of_lease(request.lease), self._revoke, request, context)
 
     async def _revoke(
@@ -139,27 +145,33 @@ class LeaseRouter:
                 outcome = await self._local.propose(replica, command, context)
         except KvnodeError as error:
             raise OutcomeUnknown(
-                f"lease {request.lease} has ended, and its keys are still being deleted: {error}"
+                f"lease {request.lease} was revoked, but its keys are still being deleted: {error}"
             ) from error
         return kv_pb2.RevokeResponse(found=found, served=self._local.served(replica, STRONG, b""))
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
-        """Wait while more deletes could make the next flush too large to fit. Raise `Overloaded` near the deadline."""
+        """Wait while more deletes could make the next flush too large to fit.
+
+        Raise `Overloaded` shortly before the deadline.
+        """
         while self._space.is_flush_behind():
             if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
                 raise Overloaded(
-                    f"{self._router.me} is short of space, and must flush before it revokes a lease; try again"
+                    f"{self._router.me} is low on space and must flush before it can revoke a lease; "
+                    "try again"
                 )
             await asyncio.sleep(FLUSH_POLL_INTERVAL)
 
     async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
-        """A strong read of each shard."""
+        """List one page of leases, with a strong read of each shard."""
         shards = [request.shard] if request.HasField("shard") else range(self._router.map.shards)
         requests = {shard: kv_pb2.LeasesRequest(after=request.after, shard=shard) for shard in shards}
-        answers = await self._at_leaders(requests, self._leases, context)
-        found = sorted((one for answer in answers for one in answer.leases), key=lambda one: one.lease)
+        responses = await self._at_leaders(requests, self._leases, context)
+        found = sorted(
+            (info for response in responses for info in response.leases), key=lambda info: info.lease
+        )
         return kv_pb2.LeasesResponse(
-            leases=found[: limits.LEASES_PAGE_MAX], count=sum(answer.count for answer in answers)
+            leases=found[: limits.LEASES_PAGE_MAX], count=sum(response.count for response in responses)
         )
 
     async def _leases(
@@ -172,9 +184,9 @@ class LeaseRouter:
         response = kv_pb2.LeasesResponse(count=len(ids))
         first = bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
-            one = expiry.leases.living[lease]
+            state = expiry.leases.living[lease]
             keys = list(islice(expiry.keys_of(lease), KEYS_LISTED))
             response.leases.add(
-                lease=lease, ttl_ms=one.ttl_ms, left_ms=max(0, one.expires - 1 - age_ms), keys=keys
+                lease=lease, ttl_ms=state.ttl_ms, left_ms=max(0, state.expires - 1 - age_ms), keys=keys
             )
         return response

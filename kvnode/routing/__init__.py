@@ -1,1 +1,1 @@
-"""Which shard a key belongs to, which node serves it, and what happens when that is another one."""
+"""Maps keys to shards, and serves each request on a local replica or forwards it to another node."""

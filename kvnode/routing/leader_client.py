@@ -1,7 +1,8 @@
-"""Requests of two-phase commit to whoever leads a shard: found, asked, and asked again elsewhere when leaders change.
+"""Sends idempotent peer requests to a shard's leader, and retries them when the leader changes.
 
-Every request of the protocol may be repeated, so it is repeated until it is answered or the time is over. What the caller must
-know is whether an attempt may have reached a log without an answer: `InDoubt`.
+Two-phase commit and cluster map changes use this client. A request is retried until it succeeds or its
+deadline expires. After a failure, the caller must know if any attempt may have reached a Raft log, so the
+client raises `InDoubt` in that case and `NotSent` otherwise.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.shard_map import ShardMap
 from kvnode.types import NodeName, Seconds, Shard
 
-PAUSE_MIN: Seconds = 0.01
-PAUSE_MAX: Seconds = 0.2
-ATTEMPT_MAX: Seconds = 2.0
-"""A leader that does not answer for so long may be frozen: perhaps there is another by then."""
+BACKOFF_MIN: Seconds = 0.01
+BACKOFF_MAX: Seconds = 0.2
+ATTEMPT_TIMEOUT: Seconds = 2.0
+"""The timeout of one attempt. A leader that takes longer may be frozen and may already have a successor."""
 RETRYABLE = (
     "NO_LEADER",
     "NOT_LEADER",
@@ -34,7 +35,7 @@ RETRYABLE = (
 
 
 class LeaderClient:
-    """Asks the leaders of shards, this node among them."""
+    """Finds the leader of a shard and calls it. If this node is the leader, the local handler is called."""
 
     def __init__(
         self,
@@ -56,39 +57,45 @@ class LeaderClient:
         self._hints: dict[Shard, NodeName] = {}
 
     async def ask(self, shard: Shard, request: Any, until: Seconds) -> Any:
-        """The shard's leader's answer. Raises `NotSent` or `InDoubt` when the time is over, and errors that no other attempt
-        would mend."""
+        """Send the request to the shard's leader and return the response.
+
+        Raises:
+            NotSent: The loop time `until` passed, and no attempt can have taken effect.
+            InDoubt: The request failed, but an attempt may have taken effect.
+            KvnodeError: The leader returned an error that is not retryable, and no attempt took effect.
+        """
         in_doubt = False
-        last = "no time was left"
+        last_error = "the deadline expired before the first attempt"
         attempt = 0
         tried = ""
         while True:
             now = self._loop.time()
             if now >= until:
-                raise (InDoubt if in_doubt else NotSent)(f"shard {shard}: {last}")
+                raise (InDoubt if in_doubt else NotSent)(f"shard {shard}: {last_error}")
             node = self._target(shard, tried)
             try:
-                return await self._once(node, request, min(until - now, ATTEMPT_MAX))
+                return await self._call(node, request, min(until - now, ATTEMPT_TIMEOUT))
             except PeerUnreachable as error:
                 in_doubt = in_doubt or not error.refused
                 self._hints.pop(shard, None)
-                last = str(error)
+                last_error = str(error)
                 tried = node
             except KvnodeError as error:
-                # (A handler's own deadline may have passed with the entry in the log, or before: see `LocalReplicas.propose`.)
+                # The handler's deadline can expire before or after it appends the entry. See
+                # `LocalReplicas.propose`.
                 in_doubt = in_doubt or not error.definite
                 if error.reason not in RETRYABLE:
                     if in_doubt:
                         raise InDoubt(f"shard {shard}: {error.message}") from error
                     raise
-                last = error.message
+                last_error = error.message
                 tried = node
-                self._learn(shard, error)
+                self._update_hint(shard, error)
             attempt += 1
-            pause = min(PAUSE_MAX, PAUSE_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
-            await asyncio.sleep(min(pause, max(0.0, until - self._loop.time())))
+            backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
+            await asyncio.sleep(min(backoff, max(0.0, until - self._loop.time())))
 
-    async def _once(self, node: NodeName, request: Any, timeout: Seconds) -> Any:
+    async def _call(self, node: NodeName, request: Any, timeout: Seconds) -> Any:
         if node == self._me:
             return await self._handlers[type(request)](request, self._loop.time() + timeout)
         cause = current()
@@ -97,15 +104,15 @@ class LeaderClient:
         return await self._transport.call(node, request, timeout)
 
     def _target(self, shard: Shard, tried: NodeName) -> NodeName:
-        """The leader as this node knows it, or as somebody said; else a replica, another one than just tried."""
+        """Return the known or hinted leader, or else a random replica, preferably not `tried`."""
         known = self._leader_of(shard) or self._hints.get(shard, "")
         if known:
             return known
         return self._rng.choice([name for name in self._map.replicas[shard] if name != tried] or [tried])
 
-    def _learn(self, shard: Shard, error: KvnodeError) -> None:
-        named = error.metadata.get("leader_name", "") if isinstance(error, NotLeader) else ""
-        if named in self._map.members:
-            self._hints[shard] = named
+    def _update_hint(self, shard: Shard, error: KvnodeError) -> None:
+        hint = error.metadata.get("leader_name", "") if isinstance(error, NotLeader) else ""
+        if hint in self._map.members:
+            self._hints[shard] = hint
         elif isinstance(error, NotLeader | StaleShardMap | DeadlineExpired):
             self._hints.pop(shard, None)

@@ -1,6 +1,7 @@
-"""Operations on the shards that this node holds: they wait for the core's outcome, within the caller's deadline.
+"""Runs reads and writes on this node's replicas, and waits for their results until the request's deadline.
 
-Writes begin in `intake`, answers are made by `responses`. Never chooses a node: `router` does.
+`Proposer` admits and proposes the writes, and `Responses` encodes the results. `Router` has already chosen
+this node to serve the request.
 """
 
 from __future__ import annotations
@@ -42,19 +43,20 @@ from kvnode.shard.transaction_table import Locked
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Txn
 
-FATE_WAIT_MAX: Seconds = 0.7
-"""How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
+OUTCOME_WAIT_MAX: Seconds = 0.7
+"""The time that a stopping node waits for its proposals' outcomes. It is less than the grace period."""
 ACKS_PARKED_AFTER: Seconds = 0.5
-"""An eventual write that has waited this long for other replicas no longer counts against admission."""
+"""An eventual write that waits this long for acknowledgements is parked, which frees its admission slot."""
 SESSION_POLLED_AFTER: Seconds = 0.5
+"""A session read that has waited this long starts to poll. Waking many reads on every write would be slow."""
 SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
-"""A session read that has waited this long polls. If each write woke it, many such reads would slow all writes down."""
+"""The longest interval between two polls of a session read."""
 SCAN_ROWS_PER_TURN = 2_000
-"""Rows counted in one turn of the event loop."""
+"""The number of rows that a range count scans before it yields to the event loop."""
 
 
 class LocalReplicas(Subsystem):
-    """The replicas of this node, as the router uses them."""
+    """The async interface to the replicas that this node hosts."""
 
     def __init__(
         self,
@@ -68,7 +70,7 @@ class LocalReplicas(Subsystem):
         answers: Callable[[NodeName], bool],
         push: Callable[[Shard, Txn], None],
     ) -> None:
-        """`replicas` are those that may serve."""
+        """Create the interface. `replicas` holds only the replicas that may serve clients."""
         self.driver = driver
         self.replicas = replicas
         self._me = me
@@ -82,43 +84,46 @@ class LocalReplicas(Subsystem):
         self.turns = ContentionQueue(driver.loop, proposer.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
         self.answers = answers
-        """Returns False for a peer that the failure detector suspects."""
+        """A predicate that is False for a peer that the failure detector suspects."""
 
     def every_second(self) -> None:
         """Drop the lock queues of shards that have moved away."""
         self.locks.forget_departed(self.driver.replicas)
 
-    # ---- waiting ----------------------------------------------------------------------------------------------------
+    # ---- waiting -------------------------------------------------------------------------------------------
 
     def _check_deadline(self, context: RequestContext) -> None:
         if self._loop.time() >= context.deadline:
-            raise DeadlineExpired("the deadline passed before the request was proposed; nothing was stored")
+            raise DeadlineExpired("the deadline expired before the request was proposed; nothing was stored")
 
     def stop_serving(self) -> None:
-        """This node stops: whoever waits, or would, for something that peers bring is told so and can go elsewhere at once.
+        """Fail current and future requests that wait for peers, so that their clients can retry elsewhere.
 
-        Where nobody took over, a leader's writes may still be committed: their fate is called unknown a little later, while
-        there is time to say so.
+        If no other node took over a shard, its proposals may still commit. They fail with `OutcomeUnknown`
+        after `OUTCOME_WAIT_MAX`, while the server can still send that response.
         """
         self.intake.serving = False
-        self._end_waits(is_last_word=False)
-        self._loop.call_later(FATE_WAIT_MAX, self._end_waits, True)
+        self._fail_waiters(is_final=False)
+        self._loop.call_later(OUTCOME_WAIT_MAX, self._fail_waiters, True)
 
-    def _end_waits(self, is_last_word: bool) -> None:
+    def _fail_waiters(self, is_final: bool) -> None:
         for shard, replica in self.replicas.items():
-            replica.end_waits(self.intake.stopping(), is_last_word)
+            replica.end_waits(self.intake.stopping(), is_final)
             self.driver.wake(shard)
 
-    # ---- strong -----------------------------------------------------------------------------------------------------
+    # ---- strong --------------------------------------------------------------------------------------------
 
     async def execute(
         self, replica: Replica, command: replication_pb2.Command, wanted: Locks, context: RequestContext
     ) -> ApplyResult:
-        """Has a strong write applied on this leader, once no transaction holds a lock that is in the way of `wanted`."""
-        age = self.locks.age()
+        """Wait until no transaction's locks conflict with `wanted`, then propose a strong write.
+
+        Return the result of applying it. If a transaction locks a key first, wait and propose it again.
+        """
+        priority = self.locks.age()
         while True:
             if not self.locks.are_free(replica, wanted):
-                await self.locks.until_free(replica, wanted, context, age)
+                await self.locks.until_free(replica, wanted, context, priority)
             result = await self.propose(replica, command, context)
             if not isinstance(result, Locked):
                 return result
@@ -126,7 +131,7 @@ class LocalReplicas(Subsystem):
     async def propose(
         self, replica: Replica, command: replication_pb2.Command, context: RequestContext
     ) -> ApplyResult:
-        """Proposes a command on this leader and waits until it is applied."""
+        """Propose a command on this leader and return its result once it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
         index = self.intake.start(replica, command, future, context.timeline)
@@ -139,26 +144,28 @@ class LocalReplicas(Subsystem):
             context.timeline.proposed(self._times, replica.shard, index)
 
     def silent(self, replica: Replica) -> list[NodeName]:
-        """The other replicas of the shard that this node does not hear."""
+        """Return the shard's other voters that the failure detector suspects."""
         return [name for name in sorted(replica.raft.voters) if name != self._me and not self.answers(name)]
 
     def who_is_silent(self, replica: Replica) -> str:
-        """The same in words, to follow others: ": n2, n3 do not answer"; empty if all answer."""
+        """Return a suffix for error messages, such as ": n2, n3 are not responding", or an empty string."""
         names = self.silent(replica)
-        return f": {', '.join(names)} {'do' if len(names) > 1 else 'does'} not answer" if names else ""
+        return f": {', '.join(names)} {'are' if len(names) > 1 else 'is'} not responding" if names else ""
 
     def late_write(self, replica: Replica) -> KvnodeError:
-        """What the caller of a write hears whose time is over."""
+        """Return the error for a write whose deadline expired after it was proposed."""
         return OutcomeUnknown(
-            f"shard {replica.shard}: the deadline passed while the write was in the log of {self._me}"
-            f"{self.who_is_silent(replica)}; it may or may not take effect: read the key before you write again",
+            f"shard {replica.shard}: the deadline expired while {self._me} was waiting for the write to "
+            f"commit{self.who_is_silent(replica)}; the write may or may not take effect, "
+            "so read the key before you retry",
             shard=replica.shard,
         )
 
     async def read_barrier(self, replica: Replica, leader_name: str, context: RequestContext) -> Index:
-        """Waits until this replica's applied state is one that a linearizable read may see (ReadIndex); answers the index.
+        """Wait until this replica may serve a linearizable read (ReadIndex), and return the index.
 
-        What is locked by votes up to that index may be committed already: see `LockWaitQueue.until_readable`.
+        Transactions that were prepared at or below the index may already be committed, so the caller must
+        also wait for their locks with `LockWaitQueue.until_readable`.
         """
         self._check_deadline(context)
         context.timeline.shard = replica.shard
@@ -169,11 +176,12 @@ class LocalReplicas(Subsystem):
             limits.admit(count, limits.READS_PER_SHARD_MAX, "strong reads are waiting", shard=replica.shard)
             replica.read(future, self._loop.time())
         else:
-            index = await self._ask_index(replica.shard, leader_name, context)
+            index = await self._request_read_index(replica.shard, leader_name, context)
             self.intake.check_serving()
             if replica.raft.disk_full and index > replica.raft.log.stable:
                 raise Unavailable(
-                    f"shard {replica.shard}: {self._me} is behind, and has no disk space; use another node"
+                    f"shard {replica.shard}: {self._me} is lagging and cannot catch up because it has no "
+                    "disk space; use another node"
                 )
             replica.waits.for_applied(index, future)
         self.driver.wake(replica.shard)
@@ -184,30 +192,30 @@ class LocalReplicas(Subsystem):
         finally:
             replica.waits.forget(future)
 
-    async def _ask_index(self, shard: Shard, leader_name: str, context: RequestContext) -> Index:
+    async def _request_read_index(self, shard: Shard, leader_name: str, context: RequestContext) -> Index:
         request = replication_pb2.ReadIndexRequest(shard=shard)
         try:
             response = await self._transport.call(leader_name, request, context.deadline - self._loop.time())
         except NotLeader as error:
             raise NoLeader(
-                f"shard {shard}: {leader_name} no longer leads it; try again", shard=shard
+                f"shard {shard}: {leader_name} is no longer the leader; try again", shard=shard
             ) from error
         except PeerUnreachable as error:
             raise NoLeader(
-                f"shard {shard}: its leader {leader_name} does not answer: {error}", shard=shard
+                f"shard {shard}: cannot get a read index from the leader {leader_name}: {error}", shard=shard
             ) from error
         index: Index = response.index
         return index
 
     def late_read(self, replica: Replica) -> KvnodeError:
-        """The same of a strong read."""
+        """Return the error for a strong read whose deadline expired during ReadIndex."""
         return DeadlineExpired(
-            f"shard {replica.shard}: the deadline passed before a majority confirmed the leader of the read"
+            f"shard {replica.shard}: the deadline expired before a majority confirmed the leader for the read"
             f"{self.who_is_silent(replica)}",
             shard=replica.shard,
         )
 
-    # ---- eventual ---------------------------------------------------------------------------------------------------
+    # ---- eventual ------------------------------------------------------------------------------------------
 
     async def accept(
         self,
@@ -219,9 +227,10 @@ class LocalReplicas(Subsystem):
         context: RequestContext,
         ttl: Ttl = NO_TTL,
     ) -> tuple[Write, int]:
-        """Accepts an eventual write here; answers it, and how many replicas hold it durably.
+        """Accept an eventual write, and return it with the number of replicas that have stored it durably.
 
-        The session's earlier writes and reads, maybe on nodes with faster clocks, come before it.
+        The write is ordered after the session's earlier reads and writes, even if nodes with faster clocks
+        served them.
         """
         self._check_deadline(context)
         future = self._loop.create_future()
@@ -244,54 +253,59 @@ class LocalReplicas(Subsystem):
         self.on_held(replica.shard)
         self.driver.send_eventual_now()
         try:
-            # The replicas are not counted again: the shard may have left and come back, to another holder.
+            # Do not count the replicas again after the wait. The shard may have moved away and back, with a
+            # new `PendingWrites`.
             with Timer(
                 self._loop,
                 context.deadline,
-                lambda: resolve(future, self._late_acks(replica, sequence, acks)),
+                lambda: resolve(future, self._acks_timeout_error(replica, sequence, acks)),
             ):
                 await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
                 with nullcontext() if future.done() else context.parked:
                     return await future
-        except Overloaded:  # That error is definite, but the write is stored.
-            raise self._late_acks(replica, sequence, acks) from None
+        except Overloaded:  # Overloaded is a definite error, but the write is already stored.
+            raise self._acks_timeout_error(replica, sequence, acks) from None
         finally:
             future.cancel()
 
-    def _late_acks(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
+    def _acks_timeout_error(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
         held = replica.holder.replicas_holding(sequence)
         return OutcomeUnknown(
-            f"shard {replica.shard}: the write is durable on {held} replicas, not yet on {acks}; it goes on spreading",
+            f"shard {replica.shard}: the write is durable on only {held} of the {acks} requested replicas so "
+            "far; replication continues in the background",
             shard=replica.shard,
             acks=held,
             operation_id=operation_id(replica.shard, replica.me, sequence) + self.map.operation_suffix,
         )
 
     def on_held(self, shard: Shard) -> None:
-        """A peer holds more of this node's writes: who waits for that?"""
-        # (Also a learner.)
+        """Wake the eventual writes that have enough acknowledgements after a peer stored more of them."""
+        # Use the driver's replicas, which include learners.
         waiters = self._ack_waiters.get(shard)
         replica = self.driver.replicas.get(shard)
         if not waiters or replica is None:
             return
-        still = []
+        remaining = []
         for sequence, acks, future in waiters:
             if future.done():
                 continue
             if (held := replica.holder.replicas_holding(sequence)) >= acks:
                 future.set_result(held)
             else:
-                still.append((sequence, acks, future))
-        self._ack_waiters[shard] = still
+                remaining.append((sequence, acks, future))
+        self._ack_waiters[shard] = remaining
 
     def replica(self, shard: Shard) -> Replica:
-        """For a request that found it here before it waited. Raises `NoLeader`."""
+        """Return the shard's replica. Raise `NoLeader` if the shard moved away while the request waited."""
         if shard not in self.replicas:
             raise self._moved(shard)
         return self.replicas[shard]
 
     def check_holds(self, replica: Replica) -> None:
-        """Raise `NoLeader` if this node has given the replica up. Its rows may be deleted, even if the shard has come back."""
+        """Raise `NoLeader` if this replica was removed from the node.
+
+        Its rows may have been deleted, even if the node has a new replica of the same shard by now.
+        """
         if self.replicas.get(replica.shard) is not replica:
             raise self._moved(replica.shard)
 
@@ -299,11 +313,11 @@ class LocalReplicas(Subsystem):
         return NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
 
     def check_generation(self, token: bytes) -> None:
-        """Check that a request with this session token, which may be empty, would be served from the right data.
+        """Check that this node has the right data for a request with this session token, if any.
 
         Raises:
             SessionLost: The token is from another generation of the cluster.
-            Unavailable: Another cluster may have the same id (`members.split_restore`).
+            Unavailable: Another cluster may have the same id. See `membership.split_restore`.
         """
         self.intake.check_not_split()
         if not token:
@@ -311,15 +325,21 @@ class LocalReplicas(Subsystem):
         decoded = session.decode(token)
         if session.is_of_other_generation(decoded, self.map):
             raise session.session_lost()
-        for seen in decoded.positions:  # Tokens of the previous release name only their shard's history.
+        # A position without a generation is identified only by its shard's `history`.
+        for seen in decoded.positions:
             if (replica := self.replicas.get(seen.shard)) is not None:
                 session.check_history(replica, seen)
 
     async def wait_session(
         self, replica: Replica, seen: kv_pb2.SessionPosition | None, until: Seconds, context: RequestContext
     ) -> bool:
-        """Waits until the replica has what the session has seen; False when it has not by `until`. Raises `SessionLost` as soon
-        as its first entry shows that it never will."""
+        """Wait until the replica has everything that the session has seen.
+
+        Return False if `until` passes first.
+
+        Raise `SessionLost` as soon as the replica's first entry shows that the token is from another
+        generation.
+        """
         if session.is_served_by(replica, seen):
             return True
         context.timeline.enter(SESSION_WAIT)
@@ -332,17 +352,19 @@ class LocalReplicas(Subsystem):
                     return False
                 if now < began + SESSION_POLLED_AFTER:
                     wake_at = began + SESSION_POLLED_AFTER
-                    news = ShardWaiters.for_change
+                    register = ShardWaiters.for_change
                 else:
                     wake_at = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4)
-                    news = ShardWaiters.for_leader
-                await wait_for_change(self._loop.create_future(), min(until, wake_at), [replica.waits], news)
+                    register = ShardWaiters.for_leader
+                await wait_for_change(
+                    self._loop.create_future(), min(until, wake_at), [replica.waits], register
+                )
                 if seen is not None:
                     session.check_history(replica, seen)
         context.timeline.enter(REPLY)
         return True
 
-    # ---- what was served --------------------------------------------------------------------------------------------
+    # ---- response metadata ---------------------------------------------------------------------------------
 
     def served(
         self,
@@ -353,7 +375,7 @@ class LocalReplicas(Subsystem):
         writes: dict[Origin, int] | None = None,
         hlc: Hlc = 0,
     ) -> kv_pb2.Served:
-        """What an answer says about itself. `revision`: what the operation saw, or the applied index."""
+        """Return the `Served` metadata of a response. `revision` defaults to the applied index."""
         return kv_pb2.Served.FromString(
             self.responses.served(replica, consistency, token, revision, writes, hlc)
         )

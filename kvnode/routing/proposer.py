@@ -1,4 +1,8 @@
-"""Where writes enter this node's replicas, or are refused while nothing has changed yet. Waits for nothing."""
+"""Admits writes and proposes them to this node's replicas.
+
+A write is either rejected before it changes anything, or handed to its replica. Nothing here waits, so the
+fast path and the slow path share this code.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +33,14 @@ from kvnode.types import Change, Hlc, Index, NodeName, Shard
 ADDS: Final = Growth.ADDS
 ROW_SIZE_BYTES: Final = 64
 """The size of a stored row beyond its key and value."""
-RESTORING: Final = (
-    "the cluster was restored, and takes writes when all copies are there: start the other nodes with empty data "
-    "directories, or remove those that will not come; see kvctl node list"
+RESTORING_MESSAGE: Final = (
+    "the cluster was restored and accepts writes only when all replicas are in place: start the other nodes "
+    "with empty data directories, or remove the nodes that will not return; see kvctl node list"
 )
 
 
 class Proposer:
-    """Of one node."""
+    """Checks that this node can take a write, timestamps it, and hands it to the shard's replica."""
 
     def __init__(
         self,
@@ -58,43 +62,47 @@ class Proposer:
         self._is_rejected = is_rejected
         self.serving = True
         self.refusal = ""
-        """The reason for refusing all requests for keys, if any; see `membership.split_restore`."""
+        """The reason for rejecting all data requests, or an empty string. See `membership.split_restore`."""
         self.damaged = damaged
-        """See `Store.damaged`."""
+        """The shards with corrupt rows. This is the same dictionary as `Store.corrupt_shards`."""
 
     def set_refusal(self, reason: str) -> None:
-        """Refuse all requests for keys with this reason, or serve them again if it is empty."""
+        """Reject all data requests with this reason, or serve them again if it is empty."""
         self.refusal = reason
 
     def check_serving(self) -> None:
-        """Raises `Unavailable` where it would be in vain to wait here."""
+        """Raise `Unavailable` if the node is stopping."""
         if not self.serving:
             raise self.stopping()
 
     def check_not_split(self) -> None:
-        """Raise `Unavailable` if another cluster may have the same id, so that this node's data must not be used."""
+        """Raise `Unavailable` if another cluster may have the same id, which makes the data unsafe."""
         if self.refusal:
             raise Unavailable(self.refusal)
 
     def stopping(self) -> Unavailable:
-        """What callers hear once it does not serve any more."""
+        """Return the error that clients receive while the node is stopping."""
         return Unavailable(f"{self._me} is stopping; use another node")
 
     def check_writable(self) -> None:
-        """Raises why nothing can be written here now."""
+        """Raise `Unavailable` or `NoSpace` if this node cannot take any write now."""
         self.check_serving()
         if self._is_rejected():
             raise Unavailable(
-                f"{self._me} is refused by its peers, so it cannot take writes; use another node, and see the log of this one"
+                f"{self._me} cannot accept writes because its peers reject it; use another node, "
+                f"and check the log of {self._me}"
             )
         if self.driver.out_of_space:
             raise NoSpace(
-                f"{self._me} has no disk space left, not even for deletes; reads still work. It retries by itself. "
-                "If this lasts, free space on its file system"
+                f"{self._me} has no disk space left, even for deletes. Reads still work, "
+                "and the node retries automatically. If this persists, free space on its file system"
             )
 
     def _check_space(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
-        """Raise as `Space.admit` does unless the store has room. Every write of a client passes here (invariant 31)."""
+        """Raise the error of `Space.admit` unless the store has room.
+
+        Every client write passes this check (invariant 31).
+        """
         space = self._space
         size_bytes += ROW_SIZE_BYTES
         if space.is_restricted or size_bytes > space.headroom_bytes:
@@ -106,41 +114,43 @@ class Proposer:
         return growth_of(command, lambda key: self._frees(replica, key))
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
-        """Return True if deleting the key frees space. The answer matters, and is looked up, only while the node is full."""
+        """Return True if deleting the key frees space. The key is looked up only while the node is full."""
         if not self._space.is_full:
             return True
         version = replica.machine.version(key)
         return version is not None and version.value is not None
 
     def start(
-        self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline
+        self, replica: Replica, command: replication_pb2.Command, waiter: Any, timeline: Timeline
     ) -> Index:
-        """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written
-        now."""
+        """Propose a command and return its log index. `waiter` receives the result.
+
+        Raise a `KvnodeError` if the write cannot be admitted now.
+        """
         self._admit(replica, is_map=command.HasField("cluster"))
-        if self._may_be_alone(replica):
-            _look_at_keys(replica, command)
+        if self._may_be_only_copy(replica):
+            _verify_rows(replica, command)
         command.hlc = self._clock()
         if age_ms := replica.age_ms():
             command.age_ms = age_ms
         if traceparent := timeline.traceparent:
             command.traceparent = traceparent
         return self._propose(
-            replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline
+            replica, command.SerializeToString(), self._growth_of(replica, command), waiter, timeline
         )
 
-    def start_plain(self, replica: Replica, put: kv.SimpleRequest, token: Any, timeline: Timeline) -> Index:
-        """The same for a plain put."""
+    def start_plain(self, replica: Replica, put: kv.SimpleRequest, waiter: Any, timeline: Timeline) -> Index:
+        """Propose a simple put like `propose`, without building a protobuf message."""
         self._admit(replica, is_map=False)
-        if self._may_be_alone(replica):
+        if self._may_be_only_copy(replica):
             replica.machine.version(put.key)
         data = kv.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
-        return self._propose(replica, data, ADDS, token, timeline)
+        return self._propose(replica, data, ADDS, waiter, timeline)
 
     def _admit(self, replica: Replica, is_map: bool) -> None:
         self.check_writable()
         if self._map.is_restoring and not is_map:
-            raise Unavailable(RESTORING)
+            raise Unavailable(RESTORING_MESSAGE)
         limits.admit(
             len(replica.waiting) + 1,
             limits.PROPOSALS_PER_SHARD_MAX,
@@ -148,19 +158,22 @@ class Proposer:
             shard=replica.shard,
         )
 
-    def _may_be_alone(self, replica: Replica) -> bool:
-        """With a damaged row: then it must not propose what it could not apply."""
+    def _may_be_only_copy(self, replica: Replica) -> bool:
+        """Return True if this replica may have the only intact copy of the shard.
+
+        Such a replica must not propose a write to a corrupt row, because it could not apply the entry.
+        """
         return replica.shard in self.damaged or len(replica.raft.voters) == 1
 
     def _propose(
-        self, replica: Replica, data: bytes, growth: Growth, token: Any, timeline: Timeline
+        self, replica: Replica, data: bytes, growth: Growth, waiter: Any, timeline: Timeline
     ) -> Index:
         size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         self._check_space(replica, growth, len(data))
         timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
-        replica.propose([(token, data)], self.driver.time())
+        replica.propose([(waiter, data)], self.driver.time())
         self.driver.wake(replica.shard)
         return index
 
@@ -171,27 +184,33 @@ class Proposer:
         change: Change,
         acks: int,
         session_token: bytes,
-        token: Any,
+        waiter: Any,
         timeline: Timeline,
         ttl: Ttl = NO_TTL,
     ) -> None:
-        """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
+        """Accept an eventual write. `waiter` receives the write once it is durable on this node.
+
+        Raise a `KvnodeError` if the write cannot be admitted now.
+        """
         self.check_writable()
         if self._map.is_restoring:
-            raise Unavailable(RESTORING)
+            raise Unavailable(RESTORING_MESSAGE)
         replicas = len(replica.raft.configuration.replicas)
         if acks > replicas:
-            raise InvalidRequest("acks", f"{acks}, shard {replica.shard} has {replicas} replicas")
+            raise InvalidRequest(
+                "acks", f"{acks} is more than the {replicas} replicas of shard {replica.shard}"
+            )
         if replica.holder.held(replica.me) < replica.holder.numbered:
             raise Unavailable(
-                f"shard {replica.shard} has come back to {self._me}, which has not caught up with its own earlier writes; "
-                "use another node",
+                f"shard {replica.shard} has moved back to {self._me}, "
+                "which has not yet caught up with its own earlier writes; use another node",
                 shard=replica.shard,
             )
         if replica.holder.is_full:
             raise Overloaded(
-                f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes wait for a place in the log; "
-                "is a majority of its replicas reachable?",
+                f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes are waiting "
+                "to be committed, which is the maximum; "
+                "check that a majority of the shard's replicas is reachable",
                 shard=replica.shard,
             )
         if change is not None:
@@ -200,15 +219,15 @@ class Proposer:
             is_first = self._frees(replica, key) and not replica.holder.held_at_key(key)
             self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         seen = session.position(session.decode(session_token), replica.shard) if session_token else None
-        # (A token is a client's word: no stamp of the future comes in by it.)
+        # The session token is untrusted input, so clamp its timestamp to now + the maximum clock skew.
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(WAL_QUEUE)
-        replica.accept(key, change, above, token, self.driver.time(), timeline.traceparent, ttl)
+        replica.accept(key, change, above, waiter, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
 
 
-def _look_at_keys(replica: Replica, command: replication_pb2.Command) -> None:
-    """Raises `DamagedRow` for a write that this replica could not apply: it may be the only one."""
+def _verify_rows(replica: Replica, command: replication_pb2.Command) -> None:
+    """Read the command's rows, so that a corrupt one raises `CorruptRow` before the proposal."""
     if key := command.put.key or command.delete.key:
         replica.machine.version(key)
         if command.put.sequential:

@@ -1,6 +1,7 @@
-"""Ranges: every shard's part here or on another node, merged by key into one page.
+"""Serves range reads by reading each shard, locally or on another node, and merging the results by key.
 
-A strong page shows one state of each shard; the parts of several shards are not one state of all (a transaction's are).
+A strong page is a consistent snapshot of each shard, but not of all shards together. A range inside a
+transaction is consistent across shards.
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
-from kvnode.errors import Unavailable
 from kvnode.observability.stages import REPLY, SHARD_READS
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN
+from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN, LocalReplicas
 from kvnode.routing.ranges import key_value, range_bounds
 from kvnode.routing.router import Router
 from kvnode.runtime.request_context import RequestContext
@@ -33,19 +33,19 @@ SESSION = kv_pb2.CONSISTENCY_SESSION
 BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 
-READ_AGAIN_MAX = 3
-"""How often a page waits for transactions to end before it has the next ones wait."""
+OPTIMISTIC_READS_MAX = 3
+"""The number of optimistic reads of a page before it queues for locks and blocks newer writers."""
 
 
 class RangeRouter:
-    """`KV.Range`, on checked requests."""
+    """Serves validated `KV.Range` requests."""
 
-    def __init__(self, router: Router) -> None:
+    def __init__(self, router: Router, local: LocalReplicas) -> None:
         self._router = router
-        self._local = router.local
+        self._local = local
 
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
-        """Reads a page of a range, or counts it: every shard's part here or on another node, merged by key."""
+        """Read one page of a range, or count its keys."""
         start, end = range_bounds(request)
         shards = (
             [request.shard]
@@ -54,13 +54,14 @@ class RangeRouter:
         )
         if len(shards) > 1:
             context.timeline.enter(SHARD_READS)
-        each = context.untimed() if len(shards) > 1 else context
-        parts = await asyncio.gather(*(self._prepare_part(shard, request, each) for shard in shards))
-        for at, shard in enumerate(shards):
-            # While other parts were waited for, this one may have fallen behind its bound. (Once: the word of a majority is a
-            # round trip old when it arrives, and with a lower bound it would be asked until the deadline.)
-            if len(shards) > 1 and parts[at] is None and self._is_behind(shard, request):
-                parts[at] = await self._prepare_part(shard, request, each)
+        part_context = context.untimed() if len(shards) > 1 else context
+        parts = await asyncio.gather(*(self._prepare_part(shard, request, part_context) for shard in shards))
+        for position, shard in enumerate(shards):
+            # This replica may have exceeded the staleness bound while the other shards were prepared. Recheck
+            # only once: a majority's confirmation is one round trip old when it arrives, so a tighter bound
+            # would loop until the deadline.
+            if len(shards) > 1 and parts[position] is None and self._is_too_stale(shard, request):
+                parts[position] = await self._prepare_part(shard, request, part_context)
         if len(shards) > 1:
             context.timeline.enter(REPLY)
         local = [
@@ -93,43 +94,51 @@ class RangeRouter:
         remote: list[kv_pb2.RangeResponse],
         context: RequestContext,
     ) -> None:
-        """Fills the page; again, if transactions under way would make it no one state of a shard. Where they write its rows
-        all the time, that shard's part is read in turn with them: it moves from `local` to `remote`."""
+        """Fill the page, and read it again if prepared transactions make a shard's rows inconsistent.
+
+        If transactions keep writing a shard's rows, that shard is read through the lock queue, and its result
+        moves from `local` to `remote`.
+        """
         tentative = request.consistency in (EVENTUAL, SESSION)
         for attempt in itertools.count(1):
             for replica in local:
                 self._local.check_holds(replica)
-            cut = [part for part in remote if part.next_page_token]
+            truncated = [part for part in remote if part.next_page_token]
             rows: list[Iterator[tuple[bytes, Any]]] = [
                 scan(replica, *wanted, tentative, request.reverse) for replica in local
             ]
             rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
             self._fill_page(
-                response, request, heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse), cut
+                response,
+                request,
+                heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse),
+                truncated,
             )
             seen = wanted
             last = response.next_page_token
             if last:
                 seen = Interval(last, wanted.end) if request.reverse else Interval(wanted.start, last + b"\0")
-            torn = [
-                (replica, vote)
+            conflicts = [
+                (replica, prepare_index)
                 for replica in local
-                if (vote := self._torn_by(replica, seen, request)) is not None
+                if (prepare_index := self._conflicting_prepare(replica, seen, request)) is not None
             ]
-            if not torn:
+            if not conflicts:
                 return
-            for replica, vote in torn:
-                if attempt < READ_AGAIN_MAX:
-                    await self._local.locks.until_readable(replica, seen, vote, context)
+            for replica, prepare_index in conflicts:
+                if attempt < OPTIMISTIC_READS_MAX:
+                    await self._local.locks.until_readable(replica, seen, prepare_index, context)
                 else:
-                    remote.append(await self._read_in_turn(replica, request, wanted, context))
+                    remote.append(await self._read_queued(replica, request, wanted, context))
                     local.remove(replica)
 
-    async def _read_in_turn(
+    async def _read_queued(
         self, replica: Replica, request: kv_pb2.RangeRequest, wanted: Interval, context: RequestContext
     ) -> kv_pb2.RangeResponse:
-        """One shard's part at a moment when no transaction writes there: its leader lets those that are older end, and the
-        younger ones wait."""
+        """Read one shard's part of the range through its leader's lock queue.
+
+        The leader lets older transactions finish first and makes younger ones wait.
+        """
         part = kv_pb2.RangeRequest()
         part.CopyFrom(request)
         part.shard = replica.shard
@@ -140,7 +149,7 @@ class RangeRouter:
             )
             return forwarded
         locks = self._local.locks
-        me = self._local.locks.age()
+        me = locks.age()
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
             await locks.until_free(replica, Locks(ranges=(wanted,)), context, me, me)
@@ -150,21 +159,28 @@ class RangeRouter:
         response.served.append(self._local.served(replica, request.consistency, request.session))
         return response
 
-    def _torn_by(self, replica: Replica, seen: Interval, request: kv_pb2.RangeRequest) -> Index | None:
-        """The first vote of a transaction under way that is older than a row which was seen: its own rows are missing, so that
-        the page would be no one state of the shard."""
-        vote = (
+    def _conflicting_prepare(
+        self, replica: Replica, seen: Interval, request: kv_pb2.RangeRequest
+    ) -> Index | None:
+        """Return the first conflicting prepare's index if the rows that were read may include a newer write.
+
+        The page would show the newer write without the prepared transaction's writes, which may not be a
+        consistent state of the shard. Return None if the page is consistent.
+        """
+        prepare_index = (
             self._local.locks.lowest_vote(replica, Locks(ranges=(seen,)))
             if request.consistency == STRONG
             else None
         )
-        if vote is None:
+        if prepare_index is None:
             return None
         machine = replica.machine
-        is_newer = machine.horizon >= vote or any(version.place >= vote for _, version in machine.scan(*seen))
-        return vote if is_newer else None
+        is_newer = machine.horizon >= prepare_index or any(
+            version.place >= prepare_index for _, version in machine.scan(*seen)
+        )
+        return prepare_index if is_newer else None
 
-    def _is_behind(self, shard: Shard, request: kv_pb2.RangeRequest) -> bool:
+    def _is_too_stale(self, shard: Shard, request: kv_pb2.RangeRequest) -> bool:
         if request.consistency != BOUNDED:
             return False
         staleness = self._local.replica(shard).staleness(self._local.driver.loop.time())
@@ -182,13 +198,10 @@ class RangeRouter:
         part = kv_pb2.RangeRequest()
         part.CopyFrom(request)
         part.shard = shard
-        if request.count_only:  # Counting a large shard may take longer than a request may wait.
+        # Counting a large shard may take longer than the usual limit on a request's wait.
+        if request.count_only:
             context = replace(context, deadline=max(context.deadline, context.caller_deadline))
         response: kv_pb2.RangeResponse = await self._router.forward_read(forward_to, part, context)
-        if response.reverse != request.reverse:
-            raise Unavailable(
-                f"{forward_to} has an older version, which cannot read a range backwards; upgrade it first"
-            )
         return response
 
     async def _count(self, replica: Replica, start: bytes, end: bytes | None, tentative: bool) -> int:
@@ -212,26 +225,30 @@ class RangeRouter:
         response: kv_pb2.RangeResponse,
         request: kv_pb2.RangeRequest,
         rows: Iterator[tuple[bytes, Any]],
-        cut: list[kv_pb2.RangeResponse],
+        truncated: list[kv_pb2.RangeResponse],
     ) -> None:
-        """Takes rows until the page is full, or enough rows were looked at; the token is the last key that was."""
+        """Add rows until the page is full or the scan limit is reached.
+
+        The page token is the last scanned key.
+        """
         limit = request.limit or limits.RANGE_LIMIT_DEFAULT
         del response.items[:]
         response.next_page_token = b""
-        # Behind the last key of a part that was cut, that part's next keys are not known: the page ends there at the latest.
-        nearest, is_behind = (max, operator.lt) if request.reverse else (min, operator.gt)
-        known_to = nearest((part.next_page_token for part in cut), default=None)
-        size = scanned = 0
+        # The keys after the end of a truncated part are unknown, so the page must end there at the latest.
+        nearest, is_after = (max, operator.lt) if request.reverse else (min, operator.gt)
+        known_to = nearest((part.next_page_token for part in truncated), default=None)
+        size = 0
+        scanned = 0
         last = b""
         for key, row in rows:
             if (
                 len(response.items) == limit
                 or size > limits.RANGE_RESPONSE_SIZE_BYTES_MAX
                 or scanned == limits.RANGE_ROWS_SCANNED_MAX
-                or (known_to is not None and is_behind(key, known_to))
+                or (known_to is not None and is_after(key, known_to))
             ):
                 response.next_page_token = (
-                    known_to if known_to is not None and is_behind(key, known_to) else last
+                    known_to if known_to is not None and is_after(key, known_to) else last
                 )
                 break
             scanned = scanned + 1

@@ -1,4 +1,4 @@
-"""What a range request means, and how its rows are shown; pure."""
+"""Pure helpers that compute the bounds of a range request and convert rows to `KeyValue` messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from kvnode.shard.read import VisibleVersion
 
 
 def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:
-    """The [start, end) that prefix, bounds and page token mean together; end None: no bound."""
+    """Return the interval [start, end) that the prefix, bounds and page token select.
+
+    An `end` of None is unbounded.
+    """
     start = request.start
     end = request.end or None
     if request.prefix:
@@ -24,7 +27,7 @@ def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:
 
 
 def key_value(key: bytes, seen: VisibleVersion, keys_only: bool) -> kv_pb2.KeyValue:
-    """One key of a page."""
+    """Convert a visible version to an item of a range response."""
     version = seen.version
     return kv_pb2.KeyValue(
         key=key,

@@ -131,5 +131,5 @@ class Responses:
 def write_result(applied: object) -> WriteResult:
     """Return a strong write's result. Raise `InvalidRequest` if its request id was used for a transaction."""
     if not isinstance(applied, WriteResult):
-        raise InvalidRequest("request", "this id belongs to another request, which was a transaction")
+        raise InvalidRequest("request", "this request id was already used for a transaction; use a new id")
     return applied

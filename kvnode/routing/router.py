@@ -1,8 +1,10 @@
-"""Chooses who serves a request: this node's replica, or another node.
+"""Routes each single-key request to this node's replica or to another node.
 
-A strong write goes to the shard's leader; a strong read to any replica that asks the leader for an index; everything else to
-a replica that has what the caller's session, or staleness bound, demands. Never weakens what was asked: a replica that
-cannot serve it waits, then forwards, then says so.
+A strong write goes to the shard's leader. Any replica serves a strong read after it gets a read index from
+the leader. Other requests go to a replica that satisfies the client's session or staleness bound.
+
+The router never weakens the requested consistency. A replica that cannot serve a request first waits, then
+forwards it, and finally returns an error.
 """
 
 from __future__ import annotations
@@ -48,18 +50,20 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 SESSION = kv_pb2.CONSISTENCY_SESSION
 BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 LEADER_WAIT_MAX: Seconds = 3.0
-"""How long a request waits for a shard that has no leader; an election takes about one second."""
-HOPELESS_WAIT_SHARE = 0.5
-"""Share of the remaining time that it waits while no majority of the shard's replicas is heard: the caller shall learn in time
-that nothing was written, on a busy machine, too."""
+"""The longest time that a request waits for a leader. An election takes about one second."""
+NO_QUORUM_WAIT_SHARE = 0.5
+"""The fraction of its remaining time that a request waits for a leader while no majority is reachable.
+
+The rest ensures that the client learns before its deadline that nothing was written, even on a busy machine.
+"""
 OPERATION_WAIT_MAX: Seconds = 0.5
-"""How long a node asks another one what became of an eventual write, before it says what it knows itself."""
+"""The timeout for asking a peer about an eventual write. After it, the node returns its own status."""
 SESSION_WAIT_SHARE = 0.5
-"""Share of the remaining time that a replica waits for what a session has seen, before it forwards."""
+"""The fraction of the remaining time that a replica waits to catch up with a session before it forwards."""
 
 
 class Router:
-    """The operations of `KV`, on validated requests."""
+    """Serves validated puts, gets, deletes, increments and write status requests."""
 
     def __init__(
         self,
@@ -76,67 +80,68 @@ class Router:
         self._healthy = healthy
         self._loop = local.driver.loop
         self._forwards = limits.SharedLimit("requests are forwarded", node=me)
-        self._leader_waits = limits.SharedLimit("requests wait for leaders", node=me)
+        self._leader_waits = limits.SharedLimit("requests are waiting for a leader", node=me)
         self._slots: dict[NodeName, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(limits.FORWARDS_PER_PEER_MAX)
         )
 
     @property
     def forwards_in_flight(self) -> int:
-        """Requests that are with another node now, except renewals and parked reads."""
+        """The number of forwarded requests in flight, not counting lease renewals and parked reads."""
         return self._forwards.total
 
     @property
     def leader_waits(self) -> int:
-        """Requests that wait to hear who leads a shard, except renewals."""
+        """The number of requests that are waiting for a leader, not counting lease renewals."""
         return self._leader_waits.total
 
-    # ---- choosing ---------------------------------------------------------------------------------------------------
+    # ---- choosing a node -----------------------------------------------------------------------------------
 
     def leader_of(self, shard: Shard) -> NodeName:
-        """The shard's leader as this node knows it; empty where it does not."""
+        """Return the shard's leader, or an empty string if this node does not know it."""
         replica = self.local.replicas.get(shard)
         return replica.raft.leader if replica else ""
 
     def nearest(self, shard: Shard) -> NodeName:
-        """A healthy replica on another node, the preferred leader first."""
+        """Return another node that hosts the shard: the first healthy one in order of preference, if any."""
         others = [name for name in self.map.replicas[shard] if name != self.me]
         healthy = [name for name in others if self._healthy(name)]
         if not others:
-            raise Unavailable(f"shard {shard} has no other replica", shard=shard)
+            raise Unavailable(f"shard {shard} has no replica on a node other than {self.me}", shard=shard)
         return (healthy or others)[0]
 
     def leader_now(self, shard: Shard, for_write: bool) -> NodeName:
-        """The shard's leader, or a replica that may know it; empty: there is something to wait for, see `leader`.
+        """Return the shard's leader, or a replica that may know it, without waiting.
 
-        A write waits for the end of a handing-over too; a read need not, the old leader serves it until it is deposed.
+        Return an empty string if the request must wait in `leader`. A write also waits during a leadership
+        transfer. A read does not, because the old leader serves reads until it steps down.
         """
         replica = self.local.replicas.get(shard)
         if replica is None:
             return self.nearest(shard)
-        hands_over = for_write and replica.is_leader and replica.raft.transfer is not None
-        return "" if hands_over else replica.raft.leader
+        is_transferring = for_write and replica.is_leader and replica.raft.transfer is not None
+        return "" if is_transferring else replica.raft.leader
 
     async def leader(self, shard: Shard, context: RequestContext, for_write: bool) -> NodeName:
-        """The same, after an election or a handing-over, which is waited for within bounds."""
+        """Return the result of `leader_now`, after a bounded wait for an election or leadership transfer."""
         if known := self.leader_now(shard, for_write):
             return known
         replica = self.local.replica(shard)
         now = self._loop.time()
         until = min(context.deadline, now + LEADER_WAIT_MAX)
-        until_hopeless = min(until, now + HOPELESS_WAIT_SHARE * (context.deadline - now))
+        until_without_quorum = min(until, now + NO_QUORUM_WAIT_SHARE * (context.deadline - now))
         while not (known := self.leader_now(shard, for_write)):
             if not self.local.intake.serving:
                 message = (
-                    f"{self.me} is stopping, and does not know who leads shard {shard} now; use another node"
+                    f"{self.me} is stopping and does not know the leader of shard {shard}; use another node"
                 )
                 raise Unavailable(message, shard=shard)
             if 2 * len(self.local.silent(replica)) >= len(replica.raft.voters):
-                until = until_hopeless
+                until = until_without_quorum
             if self._loop.time() >= until:
-                why = self.local.who_is_silent(replica) or ": an election is under way"
+                cause = self.local.who_is_silent(replica) or ": an election is in progress"
                 raise NoLeader(
-                    f"shard {shard} has no leader that {self.me} knows{why}; try again", shard=shard
+                    f"shard {shard} has no leader known to {self.me}{cause}; try again", shard=shard
                 )
             if not context.is_renewal:
                 self._leader_waits.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
@@ -152,14 +157,17 @@ class Router:
         return known
 
     async def forward(self, to: NodeName, request: Any, context: RequestContext, is_write: bool) -> Any:
-        """The answer of another node; at most `HOPS_MAX` times for one request."""
+        """Forward the request to a peer and return the response.
+
+        A request is forwarded at most `HOPS_MAX` times.
+        """
         if context.is_renewal:
             return await self._send(to, request, context, is_write)
         self._forwards.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
         try:
             if context.user and self._forwards.held_by(context.user) <= limits.FORWARDS_UNQUEUED_PER_USER:
                 return await self._send(to, request, context, is_write)
-            await self._take_slot(to, context)
+            await self._acquire_slot(to, context)
             try:
                 return await self._send(to, request, context, is_write)
             finally:
@@ -167,19 +175,22 @@ class Router:
         finally:
             self._forwards.release(context.user)
 
-    async def _take_slot(self, to: NodeName, context: RequestContext) -> None:
-        """Wait until one more request may be forwarded to the peer. Raises `DeadlineExpired`."""
+    async def _acquire_slot(self, to: NodeName, context: RequestContext) -> None:
+        """Wait until another request may be forwarded to the peer, or raise `DeadlineExpired`."""
         slots = self._slots[to]
         try:
             async with asyncio.timeout_at(context.deadline if slots.locked() else None):
                 await slots.acquire()
         except TimeoutError:
             raise DeadlineExpired(
-                f"the deadline passed in the queue of forwards to {to}; nothing was stored"
+                f"the deadline expired in the queue of requests to forward to {to}; nothing was stored"
             ) from None
 
     async def forward_read(self, to: NodeName, request: Any, context: RequestContext) -> Any:
-        """Forward a get or a range. A read that may wait there for a session or a turn counts as parked, not as a forward."""
+        """Forward a get or a range.
+
+        A read that may wait on the peer for a session or a reservation counts as parked, not as forwarded.
+        """
         if request.consistency == SESSION or (isinstance(request, kv_pb2.GetRequest) and request.turn.wait):
             with context.parked:
                 return await self._send(to, request, context, is_write=False)
@@ -188,44 +199,45 @@ class Router:
     async def _send(self, to: NodeName, request: Any, context: RequestContext, is_write: bool) -> Any:
         if not context.may_forward:
             raise NotLeader(
-                f"{self.me} cannot serve the request, and it was forwarded {context.hops} times already",
+                f"{self.me} cannot serve the request, which has already been forwarded {context.hops} times; "
+                "send it to the shard's leader",
                 leader=self.map.address(to),
             )
         remaining = context.deadline - self._loop.time()
         if remaining <= 0:
-            raise DeadlineExpired("the deadline passed before the request was forwarded; nothing was stored")
+            raise DeadlineExpired("the deadline expired before the request was forwarded; nothing was stored")
         try:
             with ChildSpan(context.timeline, FORWARD, REPLY, {"kvnode.node": to}):
                 return await self._transport.forward(to, request, remaining, context.hops + 1)
         except PeerUnreachable as error:
             if is_write and not error.refused:
                 raise OutcomeUnknown(
-                    f"{self.me} forwarded the write to {to} and lost the connection: it may or may not take effect: "
-                    "read the key before you write again",
+                    f"{self.me} forwarded the write to {to} and then lost the connection; "
+                    "the write may or may not take effect, so read the key before you retry",
                     node=to,
                 ) from error
             raise NoLeader(
                 f"{self.me} cannot forward the request to {to}: {error}; try again", node=to
             ) from error
 
-    # ---- writes -----------------------------------------------------------------------------------------------------
+    # ---- writes --------------------------------------------------------------------------------------------
 
     def put(self, request: kv_pb2.PutRequest, context: RequestContext) -> Awaitable[kv_pb2.PutResponse]:
-        """Writes a key."""
+        """Write a key."""
         return self._write(request, request.value, kv_pb2.PutResponse, context)
 
     def delete(
         self, request: kv_pb2.DeleteRequest, context: RequestContext
     ) -> Awaitable[kv_pb2.DeleteResponse]:
-        """Deletes a key."""
+        """Delete a key."""
         return self._write(request, None, kv_pb2.DeleteResponse, context)
 
     async def _write(
         self, request: Any, value: bytes | None, response: Callable[..., Any], context: RequestContext
     ) -> Any:
-        """Has a key written, or deleted where `value` is None: by the shard's leader, or an eventual write by any replica."""
+        """Write a key, or delete it if `value` is None."""
         shard = self.map.shard_of(request.key)
-        to = await self._writer(shard, request, context)
+        to = await self._write_target(shard, request, context)
         if to != self.me:
             return await self.forward(to, request, context, is_write=True)
         replica = self.local.replica(shard)
@@ -240,10 +252,10 @@ class Router:
             writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,)
         )
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
-        return self._written(replica, request, value, write_result(result))
+        return self._write_response(replica, request, value, write_result(result))
 
-    async def _writer(self, shard: Shard, request: Any, context: RequestContext) -> NodeName:
-        """Who takes a write."""
+    async def _write_target(self, shard: Shard, request: Any, context: RequestContext) -> NodeName:
+        """Return the node for a write: the leader for a strong one, or any replica for an eventual one."""
         if request.consistency == EVENTUAL:
             return self.me if shard in self.local.replicas else self.nearest(shard)
         return self.leader_now(shard, for_write=True) or await self.leader(shard, context, for_write=True)
@@ -251,9 +263,12 @@ class Router:
     async def increment(
         self, request: kv_pb2.IncrementRequest, context: RequestContext
     ) -> kv_pb2.IncrementResponse:
-        """Adds to a number. A strong increment is a transaction of one entry, so no lock outlives it."""
+        """Add to a counter.
+
+        A strong increment is a transaction of one log entry, so it leaves no locks behind.
+        """
         shard = self.map.shard_of(request.key)
-        to = await self._writer(shard, request, context)
+        to = await self._write_target(shard, request, context)
         if to != self.me:
             forwarded: kv_pb2.IncrementResponse = await self.forward(to, request, context, is_write=True)
             return forwarded
@@ -271,29 +286,34 @@ class Router:
                 Ttl(request.ttl_ms, keeps_ttl(request)),
             )
             return kv_pb2.IncrementResponse(**self.accepted(replica, request, write, acks))
-        bare = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
+        increment = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
         for option in ("min", "max", "keep_ttl"):
             if request.HasField(option):
-                setattr(bare, option, getattr(request, option))
-        # (Out of bounds it answers what is there: the same operation in the other branch.)
-        add = kv_pb2.BatchOperation(increment=bare)
+                setattr(increment, option, getattr(request, option))
+        # An increment that is out of bounds runs the `otherwise` branch, where it returns the current value.
+        add = kv_pb2.BatchOperation(increment=increment)
         command = replication_pb2.Command()
         command.transact.part.then.append(add)
         command.transact.part.otherwise.append(add)
         if request.HasField("request"):
             command.request.CopyFrom(request.request)
         result = await self.local.execute(replica, command, Locks(writes=(request.key,)), context)
-        done = kv_pb2.TxnResponse.FromString(result.response).results if isinstance(result, TxnResult) else []
-        if len(done) != 1 or not done[0].HasField("increment"):
-            raise InvalidRequest("request", "this id belongs to another request, which was no increment")
-        response = done[0].increment
+        results = (
+            kv_pb2.TxnResponse.FromString(result.response).results if isinstance(result, TxnResult) else []
+        )
+        if len(results) != 1 or not results[0].HasField("increment"):
+            raise InvalidRequest(
+                "request",
+                "this request id was already used for a request that was not an increment; use a new id",
+            )
+        response = results[0].increment
         response.served.CopyFrom(
             self.local.served(replica, STRONG, request.session, revision=response.revision)
         )
         return response
 
     def accepted(self, replica: Replica, request: Any, write: Write, acks: int) -> dict[str, Any]:
-        """The fields of the answer to an eventual write."""
+        """Return the fields of the response to an eventual write."""
         put = kv_pb2.PutResponse.FromString(
             self.local.responses.accepted(replica, request.session, write, acks)
         )
@@ -301,7 +321,7 @@ class Router:
 
     @staticmethod
     def command(request: Any, value: bytes | None) -> replication_pb2.Command:
-        """The log entry of a strong write; `value` None: a deletion."""
+        """Build the log command for a strong put, or for a delete if `value` is None."""
         command = replication_pb2.Command()
         write: Any = command.delete if value is None else command.put
         write.key = request.key
@@ -317,7 +337,9 @@ class Router:
             command.request.CopyFrom(request.request)
         return command
 
-    def _written(self, replica: Replica, request: Any, value: bytes | None, result: WriteResult) -> Any:
+    def _write_response(
+        self, replica: Replica, request: Any, value: bytes | None, result: WriteResult
+    ) -> Any:
         if value is None:
             served = self.local.served(replica, STRONG, request.session, revision=result.revision)
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
@@ -326,12 +348,12 @@ class Router:
             self.local.responses.written(replica, request.session, result, prefix)
         )
 
-    # ---- reads ------------------------------------------------------------------------------------------------------
+    # ---- reads ---------------------------------------------------------------------------------------------
 
     async def get(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
-        """Reads a key."""
+        """Read a key."""
         if request.HasField("turn"):
-            return await self._get_in_turn(request, context)
+            return await self._get_with_reservation(request, context)
         shard = self.map.shard_of(request.key)
         replica = self.local.replicas.get(shard)
         forward_to = await self.prepare_read(shard, replica, request, request.key, context)
@@ -340,8 +362,13 @@ class Router:
             return response
         return self.shown(replica, request)
 
-    async def _get_in_turn(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
-        """Reads a key that the caller may write: on the shard's leader, who knows whose turn it is."""
+    async def _get_with_reservation(
+        self, request: kv_pb2.GetRequest, context: RequestContext
+    ) -> kv_pb2.GetResponse:
+        """Read a key that a transaction intends to write.
+
+        Only the shard's leader knows the key's reservations.
+        """
         shard = self.map.shard_of(request.key)
         turn = request.turn
         turns = self.local.turns
@@ -364,7 +391,7 @@ class Router:
         return self.shown(replica, request)
 
     def shown(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
-        """What this node's replica answers to a get that it may serve."""
+        """Read the key from the local replica, which must already satisfy the requested consistency."""
         return kv_pb2.GetResponse.FromString(
             self.local.responses.shown(replica, request.session, request.key, request.consistency)
         )
@@ -374,52 +401,58 @@ class Router:
         shard: Shard,
         replica: Replica | None,
         request: kv_pb2.GetRequest | kv_pb2.RangeRequest,
-        what: bytes | Interval,
+        keys: bytes | Interval,
         context: RequestContext,
     ) -> NodeName:
-        """Waits until this node's replica may serve the read; or names the node to forward it to."""
-        level = request.consistency
+        """Wait until the local replica may serve the read and return "", or return a node to forward to."""
+        consistency = request.consistency
         if replica is None:
             return self.nearest(shard)
-        if level == EVENTUAL:
+        if consistency == EVENTUAL:
             return ""
-        index = None if level == STRONG else await self._wait_recent(replica, request, context)
-        if index is None and level != STRONG:
+        index = None if consistency == STRONG else await self._wait_until_fresh(replica, request, context)
+        if index is None and consistency != STRONG:
             if not context.may_forward and not replica.is_leader:
                 raise Unavailable(
-                    f"shard {shard}: {self.me} is behind what was asked for, and so was the node that forwarded to it",
+                    f"shard {shard}: {self.me} is too far behind for the requested consistency, "
+                    "and cannot forward the read again; try again",
                     shard=shard,
                 )
             leader = await self.leader(shard, context, for_write=False)
             if leader != self.me:
                 return leader
-            if level == SESSION:
-                # An eventual write that only another replica holds: no read index brings it here.
+            if consistency == SESSION:
+                # The session has seen an eventual write that only another replica has. ReadIndex cannot fetch
+                # it.
                 raise Unavailable(
-                    f"shard {shard}: {self.me} does not have everything that the session has seen yet; try again",
+                    f"shard {shard}: {self.me} has not yet received all writes that the session has seen; "
+                    "try again",
                     shard=shard,
                 )
-            # (A leader that is behind a bound has not heard a majority for so long: it must ask, too.)
+            # A leader that exceeds the staleness bound has not heard from a majority, so it needs ReadIndex
+            # too.
         if index is None:
             if other := await self.reader_instead(replica, context):
                 return other
             index = await self.read_index(replica, context)
-        # (What the session saw, or a majority confirmed, may be of a transaction that is not applied here yet.)
-        await self.local.locks.until_readable(replica, what, index, context)
+        # The index may cover the prepare of a committed transaction whose writes are not applied here yet.
+        await self.local.locks.until_readable(replica, keys, index, context)
         return ""
 
     async def reader_instead(self, replica: Replica, context: RequestContext) -> NodeName:
-        """The leader, where a full disk keeps this follower from catching up with it for a strong read; else empty."""
+        """Return the leader if a full disk keeps this follower from serving a strong read, or else ""."""
         if not replica.raft.disk_full or not context.may_forward:
             return ""
         leader = await self.leader(replica.shard, context, for_write=False)
         return "" if leader == self.me else leader
 
-    async def _wait_recent(
+    async def _wait_until_fresh(
         self, replica: Replica, request: kv_pb2.GetRequest | kv_pb2.RangeRequest, context: RequestContext
     ) -> Index | None:
-        """Up to which index this replica may be read without a word of the leader; None: it is behind the session, though that
-        was waited for, or behind the bound."""
+        """Return the index that a session or bounded read must see, without contacting the leader.
+
+        Return None if the replica exceeds the staleness bound, or did not catch up with the session in time.
+        """
         now = self._loop.time()
         if request.consistency == BOUNDED:
             staleness = replica.staleness(now)
@@ -429,7 +462,7 @@ class Router:
                 else None
             )
         seen = session.position(session.decode(request.session), replica.shard) if request.session else None
-        # The leader has nobody to forward to: what it does not hold it waits for.
+        # The leader cannot forward the read, so it waits for all of the remaining time.
         share = SESSION_WAIT_SHARE if context.may_forward and not replica.is_leader else 1.0
         until = now + (context.deadline - now) * share
         if not await self.local.wait_session(replica, seen, until, context):
@@ -437,8 +470,10 @@ class Router:
         return seen.revision if seen else 0
 
     async def read_index(self, replica: Replica, context: RequestContext) -> Index:
-        """See `LocalReplicas.read_barrier`. A leader that was deposed over the question is followed by asking the next one: the
-        shard may only have been handed over, and callers without the SDK would see an error for it."""
+        """Run `LocalReplicas.read_barrier`, and retry it if the leader changes meanwhile.
+
+        Without the retry, clients that do not use the SDK would see an error at every leadership transfer.
+        """
         while True:
             leader = await self.leader(replica.shard, context, for_write=False)
             try:
@@ -447,27 +482,29 @@ class Router:
                 if replica.raft.leader == leader:
                     raise
 
-    # ---- what became of an eventual write ---------------------------------------------------------------------------
+    # ---- status of eventual writes -------------------------------------------------------------------------
 
     async def operation(
         self, request: kv_pb2.OperationRequest, context: RequestContext
     ) -> kv_pb2.OperationResponse:
-        """What became of an eventual write, as this node, or another replica, knows it."""
+        """Return the status of an eventual write, as known to this node or to a better informed replica."""
         try:
             shard, origin, sequence = parse_operation_id(request.operation_id)
         except ValueError as error:
             raise InvalidRequest(
                 "operation_id",
-                f"{request.operation_id[:200]!r} is not an operation id; expected SHARD.NODE.INCARNATION.SEQUENCE",
+                f"{request.operation_id[:200]!r} is not an operation id; "
+                "expected SHARD.NODE.INCARNATION.SEQUENCE",
             ) from error
         _, at_sign, generation = request.operation_id.partition("@")
         if at_sign + generation != self.map.operation_suffix:
             raise SessionLost(
-                f"operation {request.operation_id[:200]} is from another cluster, or from before a restore; read the key"
+                f"operation {request.operation_id[:200]} is from another cluster or from before a restore, "
+                "so its status is unknown; read the key instead"
             )
         if not 0 <= shard < self.map.shards:
             raise InvalidRequest(
-                "operation_id", f"there is no shard {shard}, the cluster has {self.map.shards}"
+                "operation_id", f"there is no shard {shard}; the cluster has {self.map.shards} shards"
             )
         replica = self.local.replicas.get(shard)
         if replica is None:
@@ -481,19 +518,21 @@ class Router:
             or not context.may_forward
         ):
             return known
-        # Others may know more: the leader has applied the most, and who accepted the write knows whether it exists. So the
-        # answers of different nodes do not go back in time, as long as these two can be asked.
-        better = self.leader_of(shard)
-        if better in ("", self.me):
-            better = origin.node if known.state == kv_pb2.OPERATION_STATE_UNKNOWN else ""
-        if better in ("", self.me) or not self.map.address(better) or not self._healthy(better):
+        # The leader has applied the most, and the node that accepted the write knows if it exists. Asking
+        # them keeps the status from going backwards between nodes, as long as both are reachable.
+        peer = self.leader_of(shard)
+        if peer in ("", self.me):
+            peer = origin.node if known.state == kv_pb2.OPERATION_STATE_UNKNOWN else ""
+        if peer in ("", self.me) or not self.map.address(peer) or not self._healthy(peer):
             return known
-        soon = RequestContext(min(context.deadline, self._loop.time() + OPERATION_WAIT_MAX), context.hops)
+        peer_context = RequestContext(
+            min(context.deadline, self._loop.time() + OPERATION_WAIT_MAX), context.hops
+        )
         try:
-            asked: kv_pb2.OperationResponse = await self.forward(better, request, soon, is_write=False)
+            remote: kv_pb2.OperationResponse = await self.forward(peer, request, peer_context, is_write=False)
         except KvnodeError:
             return known
-        return known if asked.state == kv_pb2.OPERATION_STATE_UNKNOWN else asked
+        return known if remote.state == kv_pb2.OPERATION_STATE_UNKNOWN else remote
 
     def _operation(self, replica: Replica, origin: Origin, sequence: int) -> kv_pb2.OperationResponse:
         machine = replica.machine

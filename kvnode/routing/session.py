@@ -1,8 +1,8 @@
-"""Session tokens: what a session has seen, so that no replica answers it with less.
+"""Encodes and checks session tokens, which give a client read-your-writes and monotonic reads.
 
-A token names, for each shard, the log index that a replica must have applied, and the eventual writes that it must hold:
-with both, reads see the session's own writes and never go back. Both are places in one history of the shard: in a cluster that
-was made anew they mean nothing, and are refused.
+For each shard, a token names the log index that a replica must have applied and the eventual writes that it
+must have stored. Both are meaningful only in one generation of the cluster, so a restored or recreated
+cluster rejects older tokens.
 """
 
 from __future__ import annotations
@@ -22,51 +22,53 @@ from kvnode.types import Hlc, Index, Origin, Shard
 
 
 def decode(token: bytes) -> kv_pb2.SessionToken:
-    """Raises `InvalidRequest` for bytes that are not a token.
+    """Parse a session token. Raise `InvalidRequest` if it is malformed or too large.
 
-    Clients join the tokens of overlapping operations by concatenation: a shard may come more than once.
+    A shard may occur more than once, because clients concatenate the tokens of concurrent operations.
     """
     if len(token) > limits.SESSION_TOKEN_SIZE_BYTES_MAX:
         raise InvalidRequest(
-            "session", f"the token has {len(token)} bytes; the limit is {limits.SESSION_TOKEN_SIZE_BYTES_MAX}"
+            "session",
+            f"the token has {len(token)} bytes, but the limit is {limits.SESSION_TOKEN_SIZE_BYTES_MAX}; "
+            "start a new session",
         )
-    return _parsed(token)
+    return _parse(token)
 
 
-def _parsed(token: bytes) -> kv_pb2.SessionToken:
+def _parse(token: bytes) -> kv_pb2.SessionToken:
     try:
         return kv_pb2.SessionToken.FromString(token)
     except DecodeError as error:
-        raise InvalidRequest("session", "these bytes are not a session token; start a new session") from error
+        raise InvalidRequest("session", "not a valid session token; start a new session") from error
 
 
 def position(token: kv_pb2.SessionToken, shard: Shard) -> kv_pb2.SessionPosition | None:
-    """What the session has seen of the shard: the most of everything that the token says about it."""
-    said = [p for p in token.positions if p.shard == shard]
-    return _most(said) if said else None
+    """Return the session's merged position in a shard, or None if the token has none."""
+    positions = [p for p in token.positions if p.shard == shard]
+    return _merge_positions(positions) if positions else None
 
 
 def _by_shard(token: kv_pb2.SessionToken) -> dict[Shard, kv_pb2.SessionPosition]:
-    """What the session has seen of each shard, in one pass: a token may name very many."""
-    said: dict[Shard, list[kv_pb2.SessionPosition]] = {}
-    for one in token.positions:
-        said.setdefault(one.shard, []).append(one)
-    return {shard: _most(positions) for shard, positions in said.items()}
+    """Return the merged position of each shard. A token may have many positions, so this makes one pass."""
+    positions: dict[Shard, list[kv_pb2.SessionPosition]] = {}
+    for entry in token.positions:
+        positions.setdefault(entry.shard, []).append(entry)
+    return {shard: _merge_positions(group) for shard, group in positions.items()}
 
 
-def _most(said: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
-    shard = said[0].shard
-    if len(said) < 2:
-        return said[0]
+def _merge_positions(positions: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
+    shard = positions[0].shard
+    if len(positions) < 2:
+        return positions[0]
     merged = kv_pb2.SessionPosition(
         shard=shard,
-        revision=max(p.revision for p in said),
-        hlc=max(p.hlc for p in said),
-        history=max(p.history for p in said),
-        generation=max(p.generation for p in said),
+        revision=max(p.revision for p in positions),
+        hlc=max(p.hlc for p in positions),
+        history=max(p.history for p in positions),
+        generation=max(p.generation for p in positions),
     )
     needed: dict[Origin, int] = {}
-    for origin in (o for p in said for o in p.origins):
+    for origin in (o for p in positions for o in p.origins):
         known = Origin(origin.node, origin.incarnation)
         needed[known] = max(needed.get(known, 0), origin.sequence)
     for known, sequence in needed.items():
@@ -75,36 +77,36 @@ def _most(said: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
 
 
 def is_of_other_generation(token: kv_pb2.SessionToken, shard_map: ShardMap) -> bool:
-    """Return True if any position is from another cluster, whose shard numbers and log indexes mean nothing here."""
+    """Return True if any position is from another generation, whose log indexes do not apply here."""
     for position in token.positions:
         if position.generation not in (0, shard_map.generation):
             return True
-        # The previous release names only a history. It cannot have made a cluster that `has_lost_history`.
+        # A position without a generation cannot come from a cluster that was restored or force-recovered.
         if position.history and not position.generation and shard_map.has_lost_history:
             return True
     return False
 
 
 def session_lost() -> SessionLost:
-    """Return the error for a token of another generation."""
+    """Return the error for a token from another generation."""
     return SessionLost(
-        "this session belongs to a cluster that no longer exists, or to another one, or to the time before a restore: "
-        "what it saw is not here; begin a new session"
+        "the session token is from another cluster, or from before a restore or recreation of this cluster; "
+        "start a new session"
     )
 
 
 def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
-    """Raises `SessionLost` if what the session has seen is no place in the history of the replica's shard.
+    """Raise `SessionLost` if the position belongs to another generation of the replica's shard.
 
-    Any replica can tell, as soon as it has applied the first entry: nobody need be asked, and no index compared, which the new
-    history would reach some day.
+    A replica can check this locally once it has applied its first entry. Comparing log indexes would not
+    work, because the new generation eventually reaches the same indexes.
     """
     if seen.history and replica.machine.history and seen.history != replica.machine.history:
         raise session_lost()
 
 
 def is_served_by(replica: Replica, seen: kv_pb2.SessionPosition | None) -> bool:
-    """Whether the replica has everything that the session has seen of its shard."""
+    """Return True if the replica has everything that the session has seen of its shard."""
     if seen is None:
         return True
     if replica.applied < seen.revision:
@@ -124,8 +126,10 @@ def advance(
     writes: dict[Origin, int] | None,
     hlc: Hlc,
 ) -> bytes:
-    """The token after an operation on the replica's shard that saw `revision`, eventual `writes` without a place yet, and a
-    version stamped `hlc`."""
+    """Return the session token after an operation on the replica's shard.
+
+    The operation saw `revision`, the pending eventual `writes`, and a version with the timestamp `hlc`.
+    """
     if not token:
         return _encode(replica, generation, revision, writes, hlc)
     known = _by_shard(decode(token))
@@ -138,19 +142,19 @@ def advance(
 
 
 def joined(tokens: Iterable[bytes]) -> bytes:
-    """One token that covers all, each shard once."""
-    whole = _parsed(b"".join(tokens))
-    return kv_pb2.SessionToken(positions=_by_shard(whole).values()).SerializeToString()
+    """Merge tokens into one token that has one position for each shard."""
+    combined = _parse(b"".join(tokens))
+    return kv_pb2.SessionToken(positions=_by_shard(combined).values()).SerializeToString()
 
 
 def _encode(
     replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc
 ) -> bytes:
-    """A token of one position."""
+    """Encode a token with a single position."""
     origins: list[bytes] = []
     if needed is not None:
         for origin, sequence in needed.items():
-            # A write that this replica applied is covered by an index that it has applied.
+            # The applied index covers every write that this replica has applied.
             if replica.machine.sequenced[origin] >= sequence:
                 revision = max(revision, replica.applied)
             else:

@@ -1,4 +1,4 @@
-"""Key -> shard -> replicas: pure, and the same on every node and in every SDK."""
+"""Maps keys to shards and shards to replicas, in the same way on every node and in the SDK."""
 
 from __future__ import annotations
 
@@ -14,33 +14,38 @@ from kvnode.types import NodeName, Shard
 __all__ = ["KEY_HASH", "ShardMap", "make_shard_map"]
 
 GENERATION_MAX: Final = (1 << 28) - 1
-"""It takes four bytes in each position of a token."""
+"""The largest generation. It fits into a four-byte varint in each position of a token."""
 
 
 @dataclass(slots=True)
 class ShardMap:
-    """Where every shard lives. Replicas are in order of preference for leadership. One node's parts share one of these, which
-    follows the cluster's map."""
+    """The placement of every shard, with the replicas in order of leadership preference.
+
+    All subsystems of a node share one instance, which is updated in place from the cluster map.
+    """
 
     epoch: int
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
     is_restoring: bool = False
     generation: int = 0
-    """Short for `ClusterMap.history`. Every session and watch token carries it."""
+    """A short form of `ClusterMap.history`. Every session token and resume token carries it."""
     has_lost_history: bool = False
     operation_suffix: str = ""
-    """Ends the ids of eventual writes in a restored cluster, whose nodes count from 1 again."""
+    """The suffix of operation ids in a restored cluster.
+
+    It keeps them unique although the counters restart at 1.
+    """
 
     @classmethod
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
-        """As the cluster's map says."""
-        made = cls(0, {}, ())
-        made.follow(cluster_map)
-        return made
+        """Build a shard map from a cluster map."""
+        shard_map = cls(0, {}, ())
+        shard_map.follow(cluster_map)
+        return shard_map
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
+        """Update this map from a newer cluster map, omitting replicas that do not serve their shard yet."""
         self.epoch = cluster_map.epoch
         self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
@@ -51,21 +56,21 @@ class ShardMap:
 
     @property
     def shards(self) -> int:
-        """How many there are."""
+        """The number of shards."""
         return len(self.replicas)
 
     def shard_of(self, key: bytes) -> Shard:
-        """The key's shard."""
+        """Return the shard that owns the key."""
         return shard_of(key, len(self.replicas))
 
     def address(self, node: NodeName) -> str:
-        """The member's "host:port"; empty for a stranger."""
+        """Return a member's "host:port", or an empty string if the node is not a member."""
         return self.members.get(node, "")
 
 
 def make_shard_map(
     members: Mapping[NodeName, str], shards: int, replication_factor: int, epoch: int = 1
 ) -> ShardMap:
-    """Of a cluster that is founded by these members."""
-    dealt = deal(dict.fromkeys(members, ""), shards, replication_factor)
-    return ShardMap(epoch, dict(members), tuple((*voters, *followers) for voters, followers in dealt))
+    """Return the shard map of a new cluster with these members."""
+    placements = deal(dict.fromkeys(members, ""), shards, replication_factor)
+    return ShardMap(epoch, dict(members), tuple((*voters, *followers) for voters, followers in placements))

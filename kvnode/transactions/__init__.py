@@ -1,1 +1,1 @@
-"""Transactions over several shards, on the node that coordinates them and on those that take part."""
+"""Runs transactions, with two-phase commit for those that span several shards."""

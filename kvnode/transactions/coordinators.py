@@ -1,7 +1,11 @@
-"""Runs transactions over several shards: `protocol/two_phase_commit/attempt` says what to ask, here it is asked and waited for.
+"""Coordinates transactions that span several shards.
 
-Owns the attempts of one request (each a transaction of its own, all as old as the first), and the resolving after the answer.
-Never decides: the anchor's log does; nothing here must survive, `pushes` ends what a dead coordinator left.
+The pure state machine in `protocol/two_phase_commit/attempt` chooses the requests, and this module sends them
+and waits for the responses. Each attempt is a separate transaction that keeps the priority of the first. The
+second phase runs in the background after the client has its response.
+
+The outcome is decided in the anchor shard's log, so a coordinator keeps no durable state. If it dies,
+`pushes` resolves its transactions.
 """
 
 from __future__ import annotations
@@ -29,21 +33,24 @@ from kvnode.transactions.split import ShardedTxn, attempt_of, joined
 from kvnode.types import Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
-"""Collections of a read-only transaction; two that follow each other and are equal end it. Then it takes locks."""
+"""The number of times that a read-only transaction reads all shards without locks before it takes locks."""
 RESOLVE_WITHIN: Seconds = 5.0
-"""How long the end is told to participants that cannot be reached; `pushes` tells them later."""
+"""The timeout for sending the outcome to a participant. After it, `Pushes` takes over."""
 TOMBSTONE_WITHIN: Seconds = 0.5
-"""The same for shards that have not voted, where nothing is locked, as far as is known."""
+"""The same limit for shards that have not voted, and so probably hold no locks."""
 FORGET_AFTER: Seconds = 0.1
-"""How long decisions that all have applied are gathered, so that one entry forgets many."""
-SPARE_PACES = 2
-"""What a transaction must have left when its turn comes, in what one takes lately: else it would only undo its votes."""
-RETRY_PAUSE_MIN: Seconds = 0.005
-RETRY_PAUSE_MAX: Seconds = 0.2
+"""The delay for batching fully resolved transactions, so that one log entry removes many decisions."""
+SPARE_HOLD_TIMES = 2
+"""The time that a transaction must have left to start preparing, as a multiple of the mean hold time.
+
+With less time, it would probably abort after it has taken its locks.
+"""
+BACKOFF_MIN: Seconds = 0.005
+BACKOFF_MAX: Seconds = 0.2
 
 
 class Coordinators:
-    """Of one node."""
+    """Runs the coordinator's side of all multi-shard transactions on this node."""
 
     def __init__(
         self,
@@ -54,7 +61,10 @@ class Coordinators:
         rng: random.Random,
         deciding: dict[Txn, asyncio.Task[Any]],
     ) -> None:
-        """`vote_within`: whoever has not all votes by then gives up; others would push it anyway."""
+        """Create the coordinators.
+
+        An attempt aborts if it lacks a vote after `vote_within` seconds, when others would push it anyway.
+        """
         self._local = local
         self._leaders = leaders
         self._clock = clock
@@ -65,29 +75,31 @@ class Coordinators:
         self._running = 0
         self._tasks = BackgroundTasks(self._loop, self._on_failed)
         self.deciding = deciding
-        """Transactions with all votes, whose decision is on its way into the log."""
+        """The transactions that have all votes and whose decision is being committed."""
         self._forgettable: dict[Shard, list[two_phase_commit_pb2.TransactionId]] = {}
 
     @property
     def under_way(self) -> int:
-        """Transactions that this node coordinates now, and requests to shards for them."""
+        """The number of transactions that this node coordinates, plus their background requests to shards."""
         return self._running + len(self._tasks)
 
     async def stop(self) -> None:
-        """Ends what goes on in the background."""
+        """Cancel the background tasks."""
         await self._tasks.stop()
 
     def _on_failed(self, error: BaseException) -> None:
         if not isinstance(error, KvnodeError):
             self._local.driver.fatal(error)
 
-    # ---- read-only --------------------------------------------------------------------------------------------------
+    # ---- read-only -----------------------------------------------------------------------------------------
 
     async def read(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
     ) -> kv_pb2.TxnResponse | None:
-        """A read-only transaction, without locks: two equal collections, one after the other, were one state at every moment
-        between them. None: the keys change too often, take locks."""
+        """Run a read-only transaction without locks. Return None if the keys change too often for that.
+
+        If two consecutive reads of all shards are equal, they show the state at every moment between them.
+        """
         before: dict[Shard, two_phase_commit_pb2.CollectResponse] = {}
         for _ in range(COLLECTIONS_MAX):
             try:
@@ -102,7 +114,7 @@ class Coordinators:
     async def _collect(
         self, parts: ShardedTxn, context: RequestContext
     ) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
-        asked = [
+        calls = [
             self._leaders.ask(
                 shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline
             )
@@ -110,10 +122,10 @@ class Coordinators:
         ]
         try:
             with ChildSpan(context.timeline, SHARD_READS, REPLY):
-                answers = await asyncio.gather(*asked)
-        except NotSent as late:
-            raise DeadlineExpired(f"the deadline passed before all shards were read: {late.why}") from late
-        return dict(zip(parts.parts, answers, strict=True))
+                replies = await asyncio.gather(*calls)
+        except NotSent as error:
+            raise DeadlineExpired(f"the deadline expired before all shards were read: {error.why}") from error
+        return dict(zip(parts.parts, replies, strict=True))
 
     @staticmethod
     def _read_response(
@@ -121,22 +133,27 @@ class Coordinators:
         parts: ShardedTxn,
         found: dict[Shard, two_phase_commit_pb2.CollectResponse],
     ) -> kv_pb2.TxnResponse:
-        response = joined(request, parts, all(answer.matched for answer in found.values()), found)
-        response.served.extend(answer.served for answer in found.values())
+        response = joined(request, parts, all(reply.matched for reply in found.values()), found)
+        response.served.extend(reply.served for reply in found.values())
         return response
 
-    # ---- with two-phase commit --------------------------------------------------------------------------------------
+    # ---- with two-phase commit -----------------------------------------------------------------------------
 
     async def run(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
     ) -> kv_pb2.TxnResponse:
-        """The outcome. Aborted attempts are repeated within the deadline, as old as the first, so that at last nobody is older.
+        """Run the transaction with two-phase commit and return its response.
 
-        Raises `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `SessionExpired`, and what a shard refuses for good.
+        Aborted attempts are retried until the deadline. They keep the first attempt's start time, so the
+        transaction eventually becomes the oldest and wins its conflicts.
+
+        Raise `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `Overloaded`, `SessionExpired`, or a
+        participant's non-retryable error.
         """
         if self.under_way >= limits.TRANSACTIONS_COORDINATED_MAX:
             raise Overloaded(
-                f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress here, which is the maximum"
+                f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress on this node, "
+                "which is the maximum; try again later"
             )
         self._running += 1
         try:
@@ -144,7 +161,7 @@ class Coordinators:
             attempt = 0
             while True:
                 start = max(start, self._start_above)
-                outcome = await self._run_in_turn(
+                outcome = await self._run_after_anchor_locks(
                     request, parts, Txn(start, self._rng.randbytes(16)), context
                 )
                 if isinstance(outcome, KvnodeError):
@@ -153,27 +170,28 @@ class Coordinators:
                     return outcome
                 self._start_above = max(self._start_above, outcome.horizon + 1)
                 attempt += 1
-                pause = min(RETRY_PAUSE_MAX, RETRY_PAUSE_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(
-                    0.5, 1.0
-                )
-                if self._loop.time() + pause >= context.deadline:
-                    times = "once" if attempt == 1 else f"{attempt} times, the last time"
+                backoff = min(BACKOFF_MAX, BACKOFF_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
+                if self._loop.time() + backoff >= context.deadline:
+                    times = "once" if attempt == 1 else f"{attempt} times, most recently"
                     raise Conflict(f"the transaction was aborted {times}: {outcome.why}")
                 context.timeline.enter(BACKOFF)
-                await asyncio.sleep(pause)
+                await asyncio.sleep(backoff)
         finally:
             self._running -= 1
 
-    async def _run_in_turn(
+    async def _run_after_anchor_locks(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn, context: RequestContext
     ) -> Outcome:
-        """Waits for the anchor's locks first, while nothing is locked elsewhere: transactions that meet on their first key go
-        one after the other, and whoever has lost by then costs nobody a vote."""
+        """Wait for the anchor's locks, then run one attempt.
+
+        Waiting before anything is locked elsewhere serializes transactions that conflict on the anchor. One
+        whose comparison can no longer succeed then fails without a prepare on any shard.
+        """
         replica = self._local.replica(parts.anchor)
         part = parts.parts[parts.anchor]
         locks = self._local.locks
         wanted = locks_of(part, replica.machine.sequence_suffix)
-        until = context.deadline - SPARE_PACES * locks.pace
+        until = context.deadline - SPARE_HOLD_TIMES * locks.pace
         locks.check_time(replica, wanted, until)
         await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)
         began = self._loop.time()
@@ -183,7 +201,8 @@ class Coordinators:
                 and has_lost(replica.machine, part)
                 and replica.machine.clients.is_new(request.request)
             ):
-                # (Had it been executed before, this shard would know: the entry that did so is the one that recorded it.)
+                # The request cannot have been executed before, because the entry that commits it also records
+                # its id in this shard.
                 return kv_pb2.TxnResponse(
                     succeeded=False, served=[self._local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")]
                 )
@@ -194,50 +213,50 @@ class Coordinators:
             locks.give_back(replica, txn)
 
     async def _run_once(self, attempt: Attempt, context: RequestContext) -> Outcome:
-        """From the first PREPARE to the anchor's decision."""
+        """Run one attempt, from the first prepare to the anchor's decision."""
         with ChildSpan(context.timeline, PREPARE, REPLY):
-            asks = await self._ask_for_votes(attempt, context)
+            requests = await self._collect_votes(attempt, context)
         if attempt.outcome is not None:
-            self.resolve(attempt, asks)
+            self.resolve(attempt, requests)
             return attempt.outcome
-        (decide,) = asks
+        (decide,) = requests
         with ChildSpan(context.timeline, DECIDE, REPLY):
             deciding = self._tasks.start(
                 self._decide(attempt, decide, context), f"decide {attempt.machine.txn}"
             )
             if deciding is None:
-                raise Unavailable("the node is stopping; use another one")
+                raise Unavailable("the node is stopping; use another node")
             self.deciding[attempt.machine.txn] = deciding
             deciding.add_done_callback(lambda _: self.deciding.pop(attempt.machine.txn))
-            # (A caller who is gone leaves no locks behind.)
+            # Finish the decision even if the call is cancelled, so that no locks are left behind.
             return await asyncio.shield(deciding)
 
-    async def _ask_for_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
-        """What follows from the votes: the decision, or the aborts."""
-        # (What a decision takes is left, or a busy node would say too late that nothing happened.)
+    async def _collect_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
+        """Collect the votes, and return the requests that follow from them: the decision or the aborts."""
+        # Reserve time for the decision. Otherwise a busy node would report a definite failure too late.
         until = min(context.deadline - self._local.locks.pace, self._loop.time() + self._vote_within)
         inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
-        asking = [
+        tasks = [
             self._tasks.start(
                 self._vote(ask, until, context, inbox), f"prepare {attempt.machine.txn} in shard {ask.shard}"
             )
             for ask in attempt.begin()
         ]
-        asks: tuple[ShardRequest, ...] = ()
+        requests: tuple[ShardRequest, ...] = ()
         try:
             while attempt.machine.state is State.PREPARING:
                 if self._tasks.closed:
-                    raise Unavailable("the node is stopping; use another one")
-                asks = attempt.on_answer(*await inbox.get())
+                    raise Unavailable("the node is stopping; use another node")
+                requests = attempt.on_answer(*await inbox.get())
         except (Exception, asyncio.CancelledError):
-            # The caller is gone, or the node stops.
-            self.resolve(attempt, attempt.give_up("its coordinator gave up"))
+            # The call was cancelled, or the node is stopping.
+            self.resolve(attempt, attempt.give_up("its coordinator was cancelled"))
             raise
         finally:
-            for task in asking:
+            for task in tasks:
                 if task is not None:
                     task.cancel()
-        return asks
+        return requests
 
     async def _vote(
         self,
@@ -246,30 +265,30 @@ class Coordinators:
         context: RequestContext,
         inbox: asyncio.Queue[tuple[ShardRequest, Any]],
     ) -> None:
-        answer: Any = NotSent("the node is stopping")
+        reply: Any = NotSent("the node is stopping")
         try:
             with context.timeline.aside("prepare", {"kvnode.shard": ask.shard}):
-                answer = await self._answer(ask, until)
+                reply = await self._send(ask, until)
         finally:
-            inbox.put_nowait((ask, answer))
+            inbox.put_nowait((ask, reply))
 
     async def _decide(self, attempt: Attempt, decide: ShardRequest, context: RequestContext) -> Outcome:
         with context.timeline.aside("decide", {"kvnode.shard": decide.shard}):
-            answer = await self._answer(decide, context.deadline)
-        self.resolve(attempt, attempt.on_answer(decide, answer))
+            reply = await self._send(decide, context.deadline)
+        self.resolve(attempt, attempt.on_answer(decide, reply))
         assert attempt.outcome is not None
         return attempt.outcome
 
-    async def _answer(self, ask: ShardRequest, until: Seconds) -> Any:
-        """What the shard's leader answers, or the error with which asking it ended."""
+    async def _send(self, ask: ShardRequest, until: Seconds) -> Any:
+        """Return the response of the shard's leader, or the error if the request failed."""
         try:
             return await self._leaders.ask(ask.shard, ask.request, until)
         except (NotSent, KvnodeError) as error:
             return error
 
-    def resolve(self, attempt: Attempt, asks: Iterable[ShardRequest]) -> None:
-        """Phase two, while nobody waits for it."""
-        for ask in asks:
+    def resolve(self, attempt: Attempt, requests: Iterable[ShardRequest]) -> None:
+        """Start the second phase in the background."""
+        for ask in requests:
             if isinstance(ask.request, replication_pb2.ForgetCommand):
                 self.forget(ask)
                 continue
@@ -279,20 +298,23 @@ class Coordinators:
             )
 
     async def _resolve(self, attempt: Attempt, ask: ShardRequest, within: Seconds) -> None:
-        answer = await self._answer(ask, self._loop.time() + within)
-        self.resolve(attempt, attempt.on_answer(ask, answer))
+        reply = await self._send(ask, self._loop.time() + within)
+        self.resolve(attempt, attempt.on_answer(ask, reply))
 
-    # ---- forgetting -------------------------------------------------------------------------------------------------
+    # ---- removing decisions --------------------------------------------------------------------------------
 
     def forget(self, ask: ShardRequest) -> None:
-        """Every participant has applied the decision: the anchor need not keep it for ever. If this gets lost, `pushes` of
-        whoever leads the anchor finds out again."""
+        """Schedule the removal of a decision that all participants have applied.
+
+        The removal is best effort. If it is lost, `Pushes` on the anchor's leader resends the decision and
+        retries.
+        """
         if ask.shard not in self._forgettable:
             self._loop.call_later(FORGET_AFTER, self._forget, ask.shard)
         self._forgettable.setdefault(ask.shard, []).extend(ask.request.transactions)
 
     def _forget(self, anchor: Shard) -> None:
-        names = self._forgettable.pop(anchor, [])
+        ids = self._forgettable.pop(anchor, [])
         replica = self._local.replicas.get(anchor)
         if (
             self._tasks.closed
@@ -302,7 +324,7 @@ class Coordinators:
         ):
             return
         command = replication_pb2.Command(
-            hlc=self._clock(), forget=replication_pb2.ForgetCommand(transactions=names)
+            hlc=self._clock(), forget=replication_pb2.ForgetCommand(transactions=ids)
         )
         replica.propose([(None, command.SerializeToString())], self._loop.time())
         self._local.driver.wake(anchor)

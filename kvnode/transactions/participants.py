@@ -1,5 +1,7 @@
-"""Two-phase commit's requests, on the shards that this node leads. `shard/transaction_requests` says what each of them needs;
-here it is waited for."""
+"""Serves two-phase commit requests for the shards that this node leads.
+
+`shard/transaction_requests` yields the steps of each request, and this module performs and awaits them.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +35,12 @@ from kvnode.types import Seconds, Shard, Txn
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 TRANSACTION_ID_SIZE_BYTES = 16
-QUIET_ROUNDS_MAX = 3
-"""How often a collection waits for locks before it leaves the field to transactions that lock."""
+LOCK_WAIT_ROUNDS_MAX = 3
+"""The number of lock releases that a lock-free read waits for before its transaction must take locks."""
 
 
 class Participants:
-    """The receiving side, for peers and for this node's own coordinators."""
+    """Runs the participant's side of two-phase commit, for coordinators on this node and on peers."""
 
     def __init__(
         self,
@@ -48,13 +50,16 @@ class Participants:
         recorder: Recorder,
         deciding: Mapping[Txn, asyncio.Task[Any]],
     ) -> None:
-        """`shards`: of the cluster. `vote_within`: how long a vote may wait for locks."""
+        """Create the handlers.
+
+        `shards` is the cluster's shard count. A prepare waits at most `vote_within` seconds for locks.
+        """
         self._local = local
         self._shards = shards
         self._vote_within = vote_within
         self._loop = local.driver.loop
         self.deciding = deciding
-        """Of this node's coordinators."""
+        """The decisions that this node's coordinators are committing."""
         self.handlers: dict[type, Any] = {
             PrepareRequest: timed(recorder, "txn/prepare", STRONG, self.serve),
             DecideRequest: timed(recorder, "txn/decide", STRONG, self.serve),
@@ -69,26 +74,33 @@ class Participants:
         return RequestContext(now + time_to_serve(remaining), timeline=timeline)
 
     def _check(self, request: Any) -> None:
-        """What a coordinator of this release never sends must not reach a log."""
+        """Reject a malformed transaction id or an unknown shard, which must never reach the log."""
         shards = (request.anchor, *request.participants) if isinstance(request, PrepareRequest) else ()
         size = len(request.transaction.id)
         if size != TRANSACTION_ID_SIZE_BYTES or any(shard >= self._shards for shard in shards):
-            raise InvalidRequest("transaction", f"none has an id of {size} bytes and the shards {shards}")
+            raise InvalidRequest(
+                "transaction",
+                f"expected an id of {TRANSACTION_ID_SIZE_BYTES} bytes and shards below {self._shards}, "
+                f"but got {size} bytes and shards {shards}",
+            )
 
-    def _led(self, shard: Shard) -> Replica:
+    def _leader_replica(self, shard: Shard) -> Replica:
         replica = self._local.replicas.get(shard)
         if replica is None:
-            raise StaleShardMap(f"this node holds no replica of shard {shard}", shard=shard)
+            raise StaleShardMap(f"this node has no replica of shard {shard}", shard=shard)
         if not replica.is_leader:
             raise NotLeader(
-                f"shard {shard}: this node does not lead it", shard=shard, leader_name=replica.raft.leader
+                f"shard {shard}: this node is not the leader", shard=shard, leader_name=replica.raft.leader
             )
         return replica
 
-    # ---- votes and ends ---------------------------------------------------------------------------------------------
+    # ---- prepare, decide and resolve -----------------------------------------------------------------------
 
     async def serve(self, request: Any, deadline: Seconds | None = None, timeline: Timeline = UNTIMED) -> Any:
-        """What a coordinator hears, or whoever pushes. A vote waits for older transactions, and has younger ones pushed."""
+        """Serve a prepare, decide, resolve or status request.
+
+        A prepare waits for older conflicting transactions and pushes younger ones.
+        """
         self._check(request)
         deciding = (
             self.deciding.get(txn_of(request.transaction))
@@ -96,8 +108,9 @@ class Participants:
             else None
         )
         if deciding is not None and request.push:
-            await asyncio.wait((deciding,), timeout=self._vote_within)  # It need not be undone to end.
-        replica = self._led(
+            # The transaction is about to finish, so wait for it instead of aborting it.
+            await asyncio.wait((deciding,), timeout=self._vote_within)
+        replica = self._leader_replica(
             request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard
         )
         txn = txn_of(request.transaction)
@@ -121,42 +134,42 @@ class Participants:
         finally:
             locks.give_back(replica, txn)
             if isinstance(request, PrepareRequest) and request.turn:
-                # (From here on its locks keep the next one's read waiting.)
+                # From here on, the transaction's locks block the next transaction's read.
                 self._local.turns.end(request.turn, request.shard)
 
-    def _served(self, replica: Replica, answer: Any) -> Any:
-        if isinstance(answer, DecideResponse) or (
-            isinstance(answer, PrepareResponse) and answer.state == PREPARED
+    def _served(self, replica: Replica, response: Any) -> Any:
+        if isinstance(response, DecideResponse) or (
+            isinstance(response, PrepareResponse) and response.state == PREPARED
         ):
-            revision = answer.index if isinstance(answer, PrepareResponse) else None
-            answer.served.CopyFrom(self._local.served(replica, STRONG, b"", revision=revision))
-        return answer
+            revision = response.index if isinstance(response, PrepareResponse) else None
+            response.served.CopyFrom(self._local.served(replica, STRONG, b"", revision=revision))
+        return response
 
-    # ---- reading without locks --------------------------------------------------------------------------------------
+    # ---- reading without locks -----------------------------------------------------------------------------
 
     async def collect(
         self, request: CollectRequest, deadline: Seconds | None = None, timeline: Timeline = UNTIMED
     ) -> CollectResponse:
-        """One shard's part of a read-only transaction, at a moment when nothing of it is locked for writing."""
-        replica = self._led(request.shard)
+        """Read one shard's part of a read-only transaction, at a moment when none of it is write-locked."""
+        replica = self._leader_replica(request.shard)
         context = self._context(deadline, timeline)
         await self._local.read_barrier(replica, replica.raft.leader, context)
         if not await self._local.locks.until_quiet(
-            replica, locks_of(request.part), QUIET_ROUNDS_MAX, context
+            replica, locks_of(request.part), LOCK_WAIT_ROUNDS_MAX, context
         ):
             raise Conflict(
-                f"shard {request.shard}: transactions that write hold the keys all the time",
+                f"shard {request.shard}: other transactions keep the keys locked for writing",
                 shard=request.shard,
             )
-        reading = ReadSet(replica.machine)
+        read_set = ReadSet(replica.machine)
         part = request.part
-        matched = reading.matches(part.compare)
-        then = reading.results(part.then, 0) if matched else []
-        otherwise = reading.results(part.otherwise, 0)
+        matched = read_set.matches(part.compare)
+        then = read_set.results(part.then, 0) if matched else []
+        otherwise = read_set.results(part.otherwise, 0)
         return CollectResponse(
             matched=matched,
             then=then,
             otherwise=otherwise,
-            fingerprint=reading.fingerprint,
+            fingerprint=read_set.fingerprint,
             served=self._local.served(replica, STRONG, b""),
         )

@@ -1,9 +1,10 @@
-"""Ends transactions whose coordinator does not: by push, from every side that is blocked (docs/protocols/two_phase_commit.md).
+"""Resolves transactions whose coordinator has died or stalled, by pushing them.
 
-A shard's leader that has had a vote for longer than the push time-out asks the anchor's log for the decision, which is ABORT
-where there is none. An anchor's leader that has a decision not known to be applied everywhere tells the participants again.
+If a transaction stays prepared for longer than the push timeout, the shard's leader asks the anchor for the
+decision. The anchor logs an abort if it has no decision yet. The anchor's leader also resends each commit
+that is not known to be applied by all participants. See docs/protocols/two_phase_commit.md.
 
-Owns how long this node has known what; time never decides an outcome, only when to ask.
+Timeouts only determine when to ask. They never decide an outcome.
 """
 
 from __future__ import annotations
@@ -29,17 +30,19 @@ from kvnode.types import Seconds, Shard, Txn
 
 logger = structlog.get_logger(__name__)
 
-ASK_WITHIN: Seconds = 5.0
+REQUEST_TIMEOUT: Seconds = 5.0
 AT_ONCE_PER_ANCHOR_MAX = 16
-"""Transactions with one anchor that a node pushes at once, and as many whose decision it spreads: neither an anchor without a
-leader nor a participant without one keeps the others waiting."""
-PAUSE_MIN: Seconds = 0.1
-PAUSE_MAX: Seconds = 1.0
-"""Between two attempts for one transaction, doubling."""
+"""The limit on concurrent pushes for one anchor, and separately on its concurrent commit resends.
+
+The limit is per anchor, so that a shard without a leader does not block unrelated transactions.
+"""
+BACKOFF_MIN: Seconds = 0.1
+BACKOFF_MAX: Seconds = 1.0
+"""The backoff between attempts for one transaction doubles up to this limit."""
 
 
 class Pushes:
-    """Of one node, for the shards that it leads."""
+    """Pushes the overdue transactions of the shards that this node leads."""
 
     def __init__(
         self,
@@ -57,16 +60,16 @@ class Pushes:
         self._loop = driver.loop
         self._since: dict[tuple[Shard, Txn], Seconds] = {}
         self._tasks = BackgroundTasks(driver.loop, self._on_failed)
-        self._under_way: set[tuple[Shard, Txn]] = set()
+        self._running: set[tuple[Shard, Txn]] = set()
         self._in_flight: Counter[tuple[str, Shard]] = Counter()
-        """Tasks by what they do, and the anchor that they ask, or speak for."""
+        """The number of running tasks for each kind of task and anchor."""
         self._backlog: dict[tuple[str, Shard], dict[tuple[Shard, Txn], None]] = {}
-        """What found no place, in order."""
-        self._pauses: dict[tuple[Shard, Txn], tuple[Seconds, Seconds]] = {}
-        """When to try again, and how long the pause was."""
+        """The transactions that wait for a free task slot, in order of arrival."""
+        self._backoffs: dict[tuple[Shard, Txn], tuple[Seconds, Seconds]] = {}
+        """The time of each transaction's next attempt, and its current backoff."""
 
     async def stop(self) -> None:
-        """Ends all tasks."""
+        """Cancel all tasks."""
         await self._tasks.stop()
 
     def _on_failed(self, error: BaseException) -> None:
@@ -74,27 +77,28 @@ class Pushes:
             self._driver.fatal(error)
 
     def known_for(self, shard: Shard, txn: Txn) -> Seconds:
-        """How long this node, as the shard's leader, has known that the transaction is under way."""
+        """Return how long this node, as the shard's leader, has known of the unresolved transaction."""
         since = self._since.get((shard, txn))
         return 0.0 if since is None else self._loop.time() - since
 
     def step(self) -> None:
-        """To be called regularly: pushes whatever has been under way for too long."""
+        """Push every transaction that has been unresolved for too long. The node calls this on every tick."""
         now = self._loop.time()
         known = self._since
         self._since = {}
-        self._pauses = {what: pause for what, pause in self._pauses.items() if what in known}
+        self._backoffs = {key: backoff for key, backoff in self._backoffs.items() if key in known}
         for shard, replica in self._replicas.items():
             transactions = replica.machine.transactions
             if not replica.is_leader or not (transactions.prepared or transactions.spreading):
                 continue
             for txn in (*transactions.prepared, *transactions.spreading):
-                since = self._since[shard, txn] = known.get((shard, txn), now)
+                since = known.get((shard, txn), now)
+                self._since[shard, txn] = since
                 if now - since >= self._push_after:
                     self.push(shard, txn)
 
     def push(self, shard: Shard, txn: Txn) -> None:
-        """Has the transaction end in this shard, unless that is under way already."""
+        """Start to resolve the transaction in this shard, unless a push is running or backing off."""
         replica = self._replicas.get(shard)
         if replica is None:
             return  # The shard has moved away while the transaction was in the backlog.
@@ -103,41 +107,43 @@ class Pushes:
         end = transactions.spreading.get(txn)
         coroutine: Coroutine[Any, Any, Any]
         if prepared is not None:
-            lane = ("push", prepared.command.anchor)
-            coroutine = self._end(txn, prepared.command.anchor, (shard,))
+            group = ("push", prepared.command.anchor)
+            coroutine = self._resolve(txn, prepared.command.anchor, (shard,))
         elif end is not None:
-            lane = ("spread", shard)
-            coroutine = self._spread(shard, txn, end)
+            group = ("spread", shard)
+            coroutine = self._resend_commit(shard, txn, end)
         else:
             return
-        due, _ = self._pauses.get((shard, txn), (0.0, 0.0))
-        full = self._in_flight[lane] >= AT_ONCE_PER_ANCHOR_MAX
-        if (shard, txn) in self._under_way or full or self._loop.time() < due:
+        due, _ = self._backoffs.get((shard, txn), (0.0, 0.0))
+        full = self._in_flight[group] >= AT_ONCE_PER_ANCHOR_MAX
+        if (shard, txn) in self._running or full or self._loop.time() < due:
             coroutine.close()
             if full:
-                self._backlog.setdefault(lane, {})[shard, txn] = None
+                self._backlog.setdefault(group, {})[shard, txn] = None
             return
         task = self._tasks.start(coroutine, f"end {txn} in shard {shard}")
         if task is not None:
-            self._under_way.add((shard, txn))
-            self._in_flight[lane] += 1
-            task.add_done_callback(lambda done: self._on_done(shard, txn, lane))
+            self._running.add((shard, txn))
+            self._in_flight[group] += 1
+            task.add_done_callback(lambda done: self._on_done(shard, txn, group))
 
-    def _on_done(self, shard: Shard, txn: Txn, lane: tuple[str, Shard]) -> None:
-        self._under_way.discard((shard, txn))
-        self._in_flight[lane] -= 1
-        waiting = self._backlog.get(lane, {})
-        while waiting and self._in_flight[lane] < AT_ONCE_PER_ANCHOR_MAX:
-            following = next(iter(waiting))
-            del waiting[following]
-            self.push(*following)
-        # (Also after a success: its effect on this replica may take a moment.)
-        pause = min(PAUSE_MAX, max(PAUSE_MIN, 2 * self._pauses.get((shard, txn), (0.0, 0.0))[1]))
-        self._pauses[shard, txn] = (self._loop.time() + pause, pause)
+    def _on_done(self, shard: Shard, txn: Txn, group: tuple[str, Shard]) -> None:
+        self._running.discard((shard, txn))
+        self._in_flight[group] -= 1
+        waiting = self._backlog.get(group, {})
+        while waiting and self._in_flight[group] < AT_ONCE_PER_ANCHOR_MAX:
+            queued = next(iter(waiting))
+            del waiting[queued]
+            self.push(*queued)
+        # Back off after a success too, because the result may take a moment to reach this replica.
+        backoff = min(BACKOFF_MAX, max(BACKOFF_MIN, 2 * self._backoffs.get((shard, txn), (0.0, 0.0))[1]))
+        self._backoffs[shard, txn] = (self._loop.time() + backoff, backoff)
 
     async def end(self, txn: Txn, anchor: Shard) -> bool:
-        """Has a transaction that is under way end in all its shards, and answers whether it is committed. Raises `Unavailable`
-        where its anchor cannot be asked."""
+        """Resolve the transaction in all its shards, and return True if it committed.
+
+        Raise `Unavailable` if the anchor or a participant cannot be reached.
+        """
         shards: dict[Shard, None] = {}
         for replica in self._replicas.values():
             prepared = replica.machine.transactions.prepared.get(txn)
@@ -148,13 +154,13 @@ class Pushes:
                 )
             )
         try:
-            return await self._end(txn, anchor, tuple(shards))
+            return await self._resolve(txn, anchor, tuple(shards))
         except NotSent as error:
             raise Unavailable(
-                f"transaction {txn}: {error.why}; its anchor is shard {anchor}", shard=anchor
+                f"cannot resolve transaction {txn}, whose anchor is shard {anchor}: {error.why}", shard=anchor
             ) from error
 
-    async def _end(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:
+    async def _resolve(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:
         committed = await self._drive(push(txn, anchor, shards))
         logger.info(
             "transaction pushed",
@@ -165,29 +171,32 @@ class Pushes:
         )
         return committed
 
-    async def _spread(self, anchor: Shard, txn: Txn, end: TxnOutcome) -> None:
+    async def _resend_commit(self, anchor: Shard, txn: Txn, end: TxnOutcome) -> None:
         await self._drive(spread(txn, anchor, end.unresolved, end.succeeded, end.committed_at))
         logger.info(
-            "decision spread again", anchor=anchor, transaction=str(txn), participants=list(end.unresolved)
+            "commit resent to participants",
+            anchor=anchor,
+            transaction=str(txn),
+            participants=list(end.unresolved),
         )
 
     async def _drive(self, steps: Steps) -> bool:
-        answer: Any = None
+        response: Any = None
         while True:
             try:
-                step = steps.send(answer)
+                step = steps.send(response)
             except StopIteration as end:
                 return bool(end.value)
-            until = self._loop.time() + ASK_WITHIN
+            until = self._loop.time() + REQUEST_TIMEOUT
             if isinstance(step, list):
-                # All of them are told, also where one cannot be reached.
-                answer = await asyncio.gather(
+                # Send to all participants, even if one of them is unreachable.
+                response = await asyncio.gather(
                     *(self._leaders.ask(*ask, until) for ask in step), return_exceptions=True
                 )
-                for error in answer:
+                for error in response:
                     if isinstance(error, BaseException):
                         raise error
             elif isinstance(step.request, replication_pb2.ForgetCommand):
                 self._coordinators.forget(step)
             else:
-                answer = await self._leaders.ask(*step, until)
+                response = await self._leaders.ask(*step, until)

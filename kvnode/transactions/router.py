@@ -1,5 +1,8 @@
-"""Chooses how a transaction is served: inside one shard by one log entry, over several by two-phase commit, read-only without
-either; here, or on the node that leads the anchor."""
+"""Chooses how and where a transaction runs.
+
+A transaction within one shard is one log entry, and one that spans shards uses two-phase commit. Both run on
+the leader of the anchor shard. A read-only transaction is first tried without locks or log entries.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.client_sessions import TxnResult
@@ -17,19 +21,22 @@ from kvnode.transactions.split import ShardedTxn, split
 from kvnode.types import Index
 
 READS_MAX = 4
-"""How often a read-only transaction of one shard looks again because of transactions that write, before it takes locks."""
+"""The number of lock-free attempts of a read-only transaction within one shard before it takes locks."""
 
 
 class TransactionRouter:
-    """`KV.Txn`, on checked requests."""
+    """Serves validated `KV.Txn` requests."""
 
-    def __init__(self, router: Router, coordinators: Coordinators) -> None:
+    def __init__(self, router: Router, local: LocalReplicas, coordinators: Coordinators) -> None:
         self._router = router
         self._coordinators = coordinators
-        self._local = router.local
+        self._local = local
 
     async def txn(self, request: kv_pb2.TxnRequest, context: RequestContext) -> kv_pb2.TxnResponse:
-        """The outcome, with what was served; the last one's session token covers all, and what the request's covered."""
+        """Run a transaction and return its response.
+
+        The session token of the last `Served` entry covers the request's token and all shards involved.
+        """
         parts = split(request, self._router.map)
         try:
             response = await self._serve(request, parts, context)
@@ -63,16 +70,16 @@ class TransactionRouter:
     async def _read_only(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
     ) -> kv_pb2.TxnResponse | None:
-        """Without locks; None: with them."""
+        """Try a read-only transaction without locks. Return None if it needs locks."""
         if len(parts.parts) == 1:
             return await self._read(request, parts, context)
-        # (The node that forwarded it here has tried already.)
+        # If the request was forwarded, the entry node has already tried this.
         return None if context.hops else await self._coordinators.read(request, parts, context)
 
     async def _transact(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
     ) -> kv_pb2.TxnResponse:
-        """Inside one shard: one log entry."""
+        """Run a transaction within one shard as a single log entry."""
         part = parts.parts[parts.anchor]
         replica = self._local.replica(parts.anchor)
         command = replication_pb2.Command(transact=replication_pb2.TransactCommand(part=part))
@@ -82,7 +89,10 @@ class TransactionRouter:
             replica, command, locks_of(part, replica.machine.sequence_suffix), context
         )
         if not isinstance(result, TxnResult):
-            raise InvalidRequest("request", "this id belongs to another request, which was not a transaction")
+            raise InvalidRequest(
+                "request",
+                "this request id was already used for a request that was not a transaction; use a new id",
+            )
         response = kv_pb2.TxnResponse.FromString(result.response)
         for position in response.read_at[:1]:
             position.shard = replica.shard
@@ -92,7 +102,10 @@ class TransactionRouter:
     async def _read(
         self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
     ) -> kv_pb2.TxnResponse | None:
-        """Inside one shard, read-only: one ReadIndex read. None: transactions that write are always in the way, take locks."""
+        """Run a read-only transaction within one shard with ReadIndex.
+
+        Return None if writers keep interfering.
+        """
         shard = parts.anchor
         part = parts.parts[parts.anchor]
         replica = self._local.replicas.get(shard)
@@ -110,16 +123,17 @@ class TransactionRouter:
         wanted = locks_of(part)
         for _ in range(READS_MAX):
             await self._until_readable(replica, wanted, index, context)
-            reading = ReadSet(replica.machine)
-            succeeded = reading.matches(part.compare)
-            results = reading.results(part.then if succeeded else part.otherwise, 0)
-            vote = self._local.locks.lowest_vote(replica, wanted)
-            if vote is None or reading.newest < vote:
-                # Everything that was seen is older than every vote under way: this is the state just before the first of them.
+            read_set = ReadSet(replica.machine)
+            succeeded = read_set.matches(part.compare)
+            results = read_set.results(part.then if succeeded else part.otherwise, 0)
+            prepare_index = self._local.locks.lowest_vote(replica, wanted)
+            if prepare_index is None or read_set.newest < prepare_index:
+                # Every row that was read is older than every unresolved prepare, so the result is the state
+                # just before the first of them.
                 response = kv_pb2.TxnResponse(succeeded=succeeded, results=results)
                 response.served.append(self._local.served(replica, STRONG, b""))
                 return response
-            index = vote
+            index = prepare_index
         return None
 
     async def _until_readable(

@@ -1,4 +1,4 @@
-"""What a transaction's request means for each shard, and one answer from the shards' answers; pure."""
+"""Pure functions that split a transaction by shard and merge the shards' results into one response."""
 
 from __future__ import annotations
 
@@ -17,27 +17,27 @@ from kvnode.types import Shard, Txn
 
 
 class ResultSlot(NamedTuple):
-    """Where one operation's answer, or a part of it, comes from."""
+    """The location of one operation's result among the results of a shard."""
 
     shard: Shard
     number: int
-    """Among the shard's operations of the branch."""
+    """The operation's position in the shard's part of the branch."""
 
 
 @dataclass(frozen=True, slots=True)
 class ShardedTxn:
-    """A request, by shard."""
+    """A transaction request, split by shard."""
 
     parts: dict[Shard, two_phase_commit_pb2.TransactionPart]
     anchor: Shard
     then: list[list[ResultSlot]]
-    """For each operation of the branch; a range may have a part in each shard."""
+    """The result slots of each operation in the branch. A range may have one in every shard."""
     otherwise: list[list[ResultSlot]]
     reads_only: bool
 
 
 def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
-    """A checked request, by shard; its anchor is the same in every attempt."""
+    """Split a validated request by shard. Every attempt of a request gets the same anchor."""
     parts: dict[Shard, two_phase_commit_pb2.TransactionPart] = {}
 
     def part_of(shard: Shard) -> two_phase_commit_pb2.TransactionPart:
@@ -46,24 +46,24 @@ def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
     for compare in request.compare:
         part_of(shard_map.shard_of(compare.key)).compare.append(compare)
 
-    def places(
+    def assign_slots(
         operations: Operations, branch: Callable[[two_phase_commit_pb2.TransactionPart], object]
     ) -> list[list[ResultSlot]]:
         found = []
         for operation in operations:
-            where = []
+            slots = []
             for shard in _shards_of(operation, shard_map):
                 own: list[kv_pb2.BatchOperation] = branch(part_of(shard))  # type: ignore[assignment]
-                where.append(ResultSlot(shard, len(own)))
+                slots.append(ResultSlot(shard, len(own)))
                 own.append(operation)
-            found.append(where)
+            found.append(slots)
         return found
 
-    then = places(request.then, lambda part: part.then)
-    otherwise = places(request.otherwise, lambda part: part.otherwise)
+    then = assign_slots(request.then, lambda part: part.then)
+    otherwise = assign_slots(request.otherwise, lambda part: part.otherwise)
     first = anchor_key(request)
     anchor = shard_map.shard_of(first)
-    if anchor not in parts:  # the first range's prefix: no key of its own
+    if anchor not in parts:  # The anchor key is a range's prefix, whose own shard may not take part.
         anchor = min(parts)
     reads_only = not any(True for branch in (request.then, request.otherwise) for _ in written_keys(branch))
     return ShardedTxn(dict(sorted(parts.items())), anchor, then, otherwise, reads_only)
@@ -83,7 +83,7 @@ def _shards_of(operation: kv_pb2.BatchOperation, shard_map: ShardMap) -> list[Sh
 
 
 ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.CollectResponse
-"""What one shard's operations answer, in each branch."""
+"""A shard's response with the results of both branches."""
 
 
 def joined(
@@ -93,31 +93,32 @@ def joined(
     found: Mapping[Shard, ShardResults],
     transaction_id: str = "",
 ) -> kv_pb2.TxnResponse:
-    """The client's answer, without what was served. Raises `InvalidRequest` where it is too large."""
+    """Merge the shards' results into one response. Raise `InvalidRequest` if it is too large."""
     response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
     operations = request.then if succeeded else request.otherwise
-    for operation, places in zip(operations, parts.then if succeeded else parts.otherwise, strict=True):
+    for operation, slots in zip(operations, parts.then if succeeded else parts.otherwise, strict=True):
         results = [
-            (found[place.shard].then if succeeded else found[place.shard].otherwise)[place.number]
-            for place in places
+            (found[slot.shard].then if succeeded else found[slot.shard].otherwise)[slot.number]
+            for slot in slots
         ]
         if len(results) == 1:
             response.results.append(results[0])
         else:
-            merged = _merged(
+            merged = _merge_pages(
                 [result.range for result in results], operation.range.limit or limits.RANGE_LIMIT_DEFAULT
             )
             response.results.append(kv_pb2.BatchResult(range=merged))
     if response.ByteSize() > limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX:
         raise InvalidRequest(
             "then",
-            f"the answer would have more than {limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX} bytes; read less at once",
+            f"the response would exceed the limit of {limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX} bytes; "
+            "read fewer keys in one transaction",
         )
     return response
 
 
 def attempt_of(request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn) -> Attempt:
-    """One attempt of the request."""
+    """Create the state machine for one attempt of the request."""
 
     def join(succeeded: bool, votes: Votes) -> kv_pb2.TxnResponse:
         response = joined(request, parts, succeeded, votes, str(txn))
@@ -129,8 +130,8 @@ def attempt_of(request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn) -> Attem
     return Attempt(txn, parts.anchor, parts.parts, client, join, request.turn)
 
 
-def _merged(pages: list[kv_pb2.RangeResponse], limit: int) -> kv_pb2.RangeResponse:
-    """One page from the shards' pages, in key order; it ends where the first cut page ends."""
+def _merge_pages(pages: list[kv_pb2.RangeResponse], limit: int) -> kv_pb2.RangeResponse:
+    """Merge the shards' pages in key order. The result ends no later than the first truncated page."""
     known_to = min((page.next_page_token for page in pages if page.next_page_token), default=None)
     items = sorted((item for page in pages for item in page.items), key=lambda item: item.key)
     if known_to is not None:

@@ -1,4 +1,4 @@
-"""Two-phase commit on one node, wired: participants, coordinators and pushes around the shards that the node holds."""
+"""Assembles the participants, coordinators and pushes of two-phase commit on one node."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
 from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import Router
 from kvnode.runtime.lifecycle import Subsystem
 from kvnode.transactions.coordinators import Coordinators
@@ -20,21 +21,21 @@ from kvnode.types import Hlc, Seconds, Txn
 
 
 class TwoPhaseCommit(Subsystem):
-    """What is wired to what."""
+    """The subsystem that runs transactions."""
 
     def __init__(
         self,
         router: Router,
+        local: LocalReplicas,
         transport: Transport,
         clock: Callable[[], Hlc],
         push_after: Seconds,
         rng: random.Random,
         recorder: Recorder,
     ) -> None:
-        local = router.local
-        driver = router.local.driver
+        driver = local.driver
         deciding: dict[Txn, asyncio.Task[Any]] = {}
-        # A vote that waits longer is one for a transaction that others push by now.
+        # A prepare need not wait longer than `push_after`, because its transaction is being pushed by then.
         self.participants = Participants(
             local, router.map.shards, vote_within=push_after, recorder=recorder, deciding=deciding
         )
@@ -42,12 +43,12 @@ class TwoPhaseCommit(Subsystem):
         leaders = LeaderClient(router.me, router.map, router.leader_of, handlers, transport, driver.loop, rng)
         self.coordinators = Coordinators(local, leaders, clock, push_after, rng, deciding)
         self.pushes = Pushes(driver, local.replicas, leaders, self.coordinators, push_after)
-        self.router = TransactionRouter(router, self.coordinators)
+        self.router = TransactionRouter(router, local, self.coordinators)
 
     def tick(self) -> None:
         """Push the transactions that have been prepared for too long."""
         self.pushes.step()
 
     async def stop(self) -> None:
-        """Ends what goes on in the background; others push what is left."""
+        """Cancel the background tasks. Other nodes push the transactions that remain."""
         await asyncio.gather(self.coordinators.stop(), self.pushes.stop())

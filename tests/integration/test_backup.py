@@ -57,7 +57,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
         new.start("n1")
         async with harness.connect(new, 60) as kv, harness.connect_node(new.endpoints[0]) as first:
             assert await everything(kv) == saved
-            with pytest.raises(grpc.RpcError, match="when all copies are there"):
+            with pytest.raises(grpc.RpcError, match="when all replicas are in place"):
                 await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
             for name in ("n2", "n3"):
                 new.start(name, expect_join=True)

@@ -59,24 +59,24 @@ async def _refusal(call: Any) -> grpc.RpcError:
     ("request_", "field", "words"),
     [
         (kv_pb2.PutRequest(value=b"x"), "key", "empty"),
-        (kv_pb2.PutRequest(key=b"k" * 401, value=b"x"), "key", "401 bytes, a key has at most 400"),
+        (kv_pb2.PutRequest(key=b"k" * 401, value=b"x"), "key", "401 bytes, but the limit is 400"),
         (
             kv_pb2.PutRequest(key=b"k", value=bytes(MIB + 1)),
             "value",
-            f"{MIB + 1} bytes, a value has at most {MIB}",
+            f"{MIB + 1} bytes, but the limit is {MIB}",
         ),
-        (kv_pb2.PutRequest(key=b"k", key_text="k", value=b"x"), "key_text", "key is set too"),
+        (kv_pb2.PutRequest(key=b"k", key_text="k", value=b"x"), "key_text", "key is also set"),
         (
             kv_pb2.PutRequest(key=b"k", value=b"x", consistency=kv_pb2.CONSISTENCY_SESSION),
             "consistency",
-            "3 is not for",
+            "3 is not valid for",
         ),
-        (kv_pb2.PutRequest(key=b"k", value=b"x", consistency=99), "consistency", "99 is not for"),  # type: ignore[arg-type]
+        (kv_pb2.PutRequest(key=b"k", value=b"x", consistency=99), "consistency", "99 is not valid for"),  # type: ignore[arg-type]
         (kv_pb2.PutRequest(key=b"k", value=b"x", acks=2), "acks", "only for eventual"),
         (
             kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL, if_revision=1),
             "if_revision",
-            "only a strong",
+            "only strong writes",
         ),
         (kv_pb2.GetRequest(), "key", "empty"),
         (
@@ -90,7 +90,7 @@ async def _refusal(call: Any) -> grpc.RpcError:
             "token",
         ),
         (kv_pb2.DeleteRequest(), "key", "empty"),
-        (kv_pb2.RangeRequest(start=b"b", end=b"a"), "end", "above start"),
+        (kv_pb2.RangeRequest(start=b"b", end=b"a"), "end", "greater than start"),
         (kv_pb2.RangeRequest(limit=1001), "limit", "1001"),
         (kv_pb2.RangeRequest(shard=8), "shard", "no shard 8"),
         (kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation()] * 1025), "operations", "1025"),

@@ -225,7 +225,7 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
                         lost.put("again", "x", consistency="eventual"),
                     ):
                         with pytest.raises(
-                            kvclient.errors.SessionLost, match="begin a new session"
+                            kvclient.errors.SessionLost, match="start a new session"
                         ) as refused:
                             await operation
                         assert refused.value.definite
@@ -364,7 +364,7 @@ def test_grpcurl_with_a_mistake_gets_the_field_and_the_reason(cluster: Playgroun
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode != 0
     assert "InvalidArgument" in done.stderr
-    assert "key: empty" in done.stderr
+    assert "key: must not be empty" in done.stderr
     assert "BadRequest" in done.stderr
 
 

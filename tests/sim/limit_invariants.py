@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode import limits
 from kvnode.errors import KvnodeError
-from kvnode.leases.lessor import Tick
+from kvnode.leases.lessor import RenewalBatch
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -42,7 +42,11 @@ def of_replica(node: Node, replica: Replica) -> list[Queue]:
     """What waits for a shard on one node."""
     # (What nobody waits for is not a request: the word that decisions may be forgotten. Nor is the one entry of renewals.)
     asked = len(
-        [1 for waiting in replica.waiting.by_index.values() if not isinstance(waiting.token, Tick | None)]
+        [
+            1
+            for waiting in replica.waiting.by_index.values()
+            if not isinstance(waiting.token, RenewalBatch | None)
+        ]
     )
     return [
         ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
@@ -81,7 +85,7 @@ def of_node(node: Node) -> list[Queue]:
     size = 0
     for replica in node.replicas.values():
         for one in replica.waiting.by_index.values():
-            if not isinstance(one.token, Tick | None):
+            if not isinstance(one.token, RenewalBatch | None):
                 size += one.size_bytes
     pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
     return [

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 LOOK_EVERY: Seconds = 0.05
 BLIND_AFTER: Seconds = 0.5
 """Who has not looked for so long does not know what was well meanwhile."""
-SETTLED_AFTER: Seconds = leader_client.ATTEMPT_MAX + pushes.PAUSE_MAX + 0.5
+SETTLED_AFTER: Seconds = leader_client.ATTEMPT_TIMEOUT + pushes.BACKOFF_MAX + 0.5
 """An attempt that began while a shard was unwell may be in vain for so long, and then there is a pause."""
 ROUNDS_MAX: Seconds = 1.5
 """From the push to the end: the step that finds the vote, the anchor's decision, the word to the shard, their entries."""

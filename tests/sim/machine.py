@@ -255,7 +255,7 @@ class SimNode:
             """As `kvnode.api.bootstrap_server` does."""
             if isinstance(request, members_pb2.IntroduceRequest):
                 return await newcomer.handle(request)
-            raise NotAMember(f"this node serves nothing yet: {newcomer.waits_for}")
+            raise NotAMember(f"this node is not serving yet: {newcomer.waits_for}")
 
         world.network.register(self.name, answer)
         world.note(self.name, "waits to be taken in")

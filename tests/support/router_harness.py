@@ -111,7 +111,7 @@ class RouterHarness:
             self._push,
         )
         self.router = Router("1", self.map, self.local, transport, lambda node: True)
-        self.ranges = RangeRouter(self.router)
+        self.ranges = RangeRouter(self.router, self.local)
         for replica in self.replicas.values():
             proposal_bytes.track(replica)
             self._lead(replica)

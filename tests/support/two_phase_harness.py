@@ -32,7 +32,13 @@ class TwoPhaseHarness(RouterHarness):
         transport: Any = self
         self.observer = Telemetry()
         self.two_phase = TwoPhaseCommit(
-            self.router, transport, self._clock, PUSH_AFTER, random.Random(0), self.observer.recorder
+            self.router,
+            self.local,
+            transport,
+            self._clock,
+            PUSH_AFTER,
+            random.Random(0),
+            self.observer.recorder,
         )
         self.pushed: list[Txn] = []
         self._beat()

@@ -1,7 +1,8 @@
-"""What every call passes before its service sees it, with either transport: who calls, and whether they may (`permissions`).
+"""The interceptor that authenticates, authorizes and audits each call before its service receives it.
 
-Services know nothing of that. A call is authorized again when the rules change or its credential expires, and a stream also
-with each of its messages, so that no answer leaves for a caller who has lost the right to it.
+It enforces the table in `policy` on both transports. A call is authorized again when the rules change or its
+credential expires, and a stream also for each of its messages. No response is therefore sent to a caller that
+has lost the permission for it.
 """
 
 from __future__ import annotations
@@ -31,49 +32,49 @@ from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import ANONYMOUS, CALLER, Principal
 
 AUDITED_SIZE_MAX = 4_096
-"""Characters of a request in a line."""
+"""The maximum number of characters of a request in an audit entry."""
 
 
 class AuthInterceptor:
-    """Stands between services' registration and a server with grpc.aio's interface."""
+    """Wraps a server with the interface of grpc.aio, and adds the checks to every registered handler."""
 
-    def __init__(self, server: Any, guard: Authenticator) -> None:
+    def __init__(self, server: Any, authenticator: Authenticator) -> None:
         self._server = server
-        self._guard = guard
-        self._judges: dict[str, MethodAuthorizer] = {}
-        self.gate = partial(gate, self._judges)
+        self._authenticator = authenticator
+        self._authorizers: dict[str, MethodAuthorizer] = {}
+        self.gate = partial(gate, self._authorizers)
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Nothing: only what is registered by name is served."""
+        """Ignore generic handlers, so that only methods that are registered by name are served."""
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
-        """Registers the handlers of a service."""
+        """Register a service's handlers, each wrapped in the checks for its method."""
         guarded = {}
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
-            judge = self._judges[path] = MethodAuthorizer(self._guard, path, handler)
+            authorizer = self._authorizers[path] = MethodAuthorizer(self._authenticator, path, handler)
             guarded[name] = (
                 handler
                 if path == policy.UNAUTHENTICATED_METHOD
-                else _Method(self._guard, judge, handler).handler()
+                else _AuthorizedMethod(self._authenticator, authorizer, handler).handler()
             )
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
-    def add_prompts(self, service: str, prompts: Mapping[str, Prompt]) -> None:
-        """The same for what serves without a task, where the server can."""
+    def add_prompts(self, service: str, handlers: Mapping[str, Prompt]) -> None:
+        """Register a service's inline handlers with the same checks, if the server supports them."""
         if hasattr(self._server, "add_prompts"):
             guarded = {
-                name: partial(self._judges[f"/{service}/{name}"].prompt, inner)
-                for name, inner in prompts.items()
+                name: partial(self._authorizers[f"/{service}/{name}"].prompt, inner)
+                for name, inner in handlers.items()
             }
             self._server.add_prompts(service, guarded)
 
 
-class _Method:
-    def __init__(self, guard: Authenticator, judge: MethodAuthorizer, inner: Any) -> None:
-        self._guard = guard
-        self._judge = judge
+class _AuthorizedMethod:
+    def __init__(self, authenticator: Authenticator, authorizer: MethodAuthorizer, inner: Any) -> None:
+        self._authenticator = authenticator
+        self._authorizer = authorizer
         self._inner = inner
         self._shape = "_".join(
             "stream" if streams else "unary"
@@ -83,21 +84,23 @@ class _Method:
 
     def handler(self) -> Any:
         inner = self._inner
-        behavior = self._streamed if inner.response_streaming else self._answered
+        behavior = self._serve_stream_response if inner.response_streaming else self._serve_unary_response
         return getattr(grpc, f"{self._shape}_rpc_method_handler")(
             behavior, inner.request_deserializer, inner.response_serializer
         )
 
-    async def _answered(self, request: Any, context: Any) -> Any:
+    async def _serve_unary_response(self, request: Any, context: Any) -> Any:
         peer = context.peer()
-        admit = partial(self._judge.admit, context.auth_context(), context.invocation_metadata() or (), peer)
+        admit = partial(
+            self._authorizer.admit, context.auth_context(), context.invocation_metadata() or (), peer
+        )
         try:
             CALLER.set(caller := admit())
             if self._inner.request_streaming:
-                return await self._serve(self._checked(request, admit, peer), context)
-            if self._judge.runs_to_completion:
+                return await self._serve(self._authorize_each(request, admit, peer), context)
+            if self._authorizer.runs_to_completion:
                 return await self._unary(caller, request, context)
-            call = _TaskCall(self._guard, self._judge, caller, context, request)
+            call = _TaskCall(self._authenticator, self._authorizer, caller, context, request)
             with call:
                 response = await self._unary(caller, request, context)
             caller = call.caller
@@ -106,60 +109,65 @@ class _Method:
                 and response.key
                 and not response.key.startswith(caller.rights.read)
             ):
-                raise policy.denied(caller, "ask about this operation, which is of another's key")
+                raise policy.denied(
+                    caller, "see the status of this operation: it lacks read permission for the key"
+                )
             if (
                 type(response) is members_pb2.IntroduceResponse
                 and caller is not ANONYMOUS
-                and self._guard.is_removed(caller.name)
+                and self._authenticator.is_removed(caller.name)
             ):
                 response.map.ClearField("access")
             return response
         except KvnodeError as error:
-            await abort(context, self._judge.refused(error, peer))
+            await abort(context, self._authorizer.refused(error, peer))
 
     async def _unary(self, caller: Principal, request: Any, context: Any) -> Any:
         if type(request) is kv_pb2.BatchRequest:
             return await self._batch(caller, request, context)
         if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
             return await self._renew(caller, request, context)
-        self._judge.check(caller, request)
-        return await self._audited(caller, request, context)
+        self._authorizer.check(caller, request)
+        return await self._serve_and_audit(caller, request, context)
 
     async def _batch(self, caller: Principal, request: kv_pb2.BatchRequest, context: Any) -> Any:
-        """Each operation by itself: an SDK puts those of many callers into one."""
-        refusals: dict[int, KvnodeError] = {}
+        """Authorize each operation separately, because the SDK combines unrelated calls into one batch."""
+        denials: dict[int, KvnodeError] = {}
         if caller is not ANONYMOUS:
             kv.check_batch(request)
             for number, operation in enumerate(request.operations):
                 try:
                     policy.operation(caller, operation)
                 except KvnodeError as error:
-                    refusals[number] = self._judge.refused(error, context.peer())
-        for number in reversed(refusals):
+                    denials[number] = self._authorizer.refused(error, context.peer())
+        for number in reversed(denials):
             del request.operations[number]
-        response = await self._audited(caller, request, context)
-        for number, refusal in refusals.items():
-            response.results.insert(number, kv_pb2.BatchResult(error=to_operation_error(refusal)))
+        response = await self._serve_and_audit(caller, request, context)
+        for number, denial in denials.items():
+            response.results.insert(number, kv_pb2.BatchResult(error=to_operation_error(denial)))
         return response
 
     async def _renew(self, caller: Principal, request: kv_pb2.RenewRequest, context: Any) -> Any:
-        """Renew the leases that the caller may use, and report the others. The SDK renews unrelated leases in one call."""
+        """Renew the leases that the caller may use, and report the others as denied.
+
+        The SDK renews unrelated leases in one call, so one denial must not fail the rest.
+        """
         denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
         if 0 < len(denied) < len(request.leases):
-            self._judge.refused(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
+            self._authorizer.refused(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
             request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
-        self._judge.check(caller, request)
-        response = await self._audited(caller, request, context)
+        self._authorizer.check(caller, request)
+        response = await self._serve_and_audit(caller, request, context)
         response.denied.extend(denied)
         return response
 
-    async def _audited(self, caller: Principal, request: Any, context: Any) -> Any:
-        what = (
-            _described(request)
-            if self._judge.is_audited(caller) and type(request) is not MalformedRequest
+    async def _serve_and_audit(self, caller: Principal, request: Any, context: Any) -> Any:
+        description = (
+            _describe(request)
+            if self._authorizer.is_audited(caller) and type(request) is not MalformedRequest
             else None
         )
-        if what is None:
+        if description is None:
             return await self._serve(request, context)
         outcome = "CANCELLED"
         peer = context.peer()
@@ -171,25 +179,25 @@ class _Method:
             outcome = getattr(context.code(), "name", "FAILED")
             raise
         finally:
-            who = {"caller": str(caller), "credential": caller.credential, "peer": peer}
-            self._guard.audit.note(
-                self._judge.row.audited,
-                method=self._judge.path,
-                **who,
-                request=what[:AUDITED_SIZE_MAX],
+            identity = {"caller": str(caller), "credential": caller.credential, "peer": peer}
+            self._authenticator.audit.note(
+                self._authorizer.row.audited,
+                method=self._authorizer.path,
+                **identity,
+                request=description[:AUDITED_SIZE_MAX],
                 outcome=outcome,
             )
 
-    async def _streamed(self, request: Any, context: Any) -> AsyncIterator[Any]:
+    async def _serve_stream_response(self, request: Any, context: Any) -> AsyncIterator[Any]:
         peer = context.peer()
         try:
-            caller = self._judge.admit(context.auth_context(), context.invocation_metadata() or (), peer)
+            caller = self._authorizer.admit(context.auth_context(), context.invocation_metadata() or (), peer)
             CALLER.set(caller)
-            call = _TaskCall(self._guard, self._judge, caller, context, None)
+            call = _TaskCall(self._authenticator, self._authorizer, caller, context, None)
             if self._inner.request_streaming:
-                request = self._checked(request, call.check, peer)
+                request = self._authorize_each(request, call.check, peer)
             else:
-                self._judge.check(caller, request)
+                self._authorizer.check(caller, request)
             responses = self._serve(request, context)
             while True:
                 with call:
@@ -198,17 +206,17 @@ class _Method:
                     return
                 yield response
         except KvnodeError as error:
-            await abort(context, self._judge.refused(error, peer))
+            await abort(context, self._authorizer.refused(error, peer))
 
-    async def _checked(
+    async def _authorize_each(
         self, requests: AsyncIterator[Any], admit: Callable[[], Principal], peer: str
     ) -> AsyncIterator[Any]:
         async for request in requests:
             caller = admit()
             try:
-                self._judge.check(caller, request)
+                self._authorizer.check(caller, request)
             except KvnodeError as error:
-                self._judge.refused(error, peer)
+                self._authorizer.refused(error, peer)
                 if type(request) is not kv_pb2.WatchRequest:
                     raise
                 request = RefusedWatch(request.watch, error)
@@ -216,22 +224,29 @@ class _Method:
 
 
 class _TaskCall:
-    """An `ActiveCall` that a task serves. If the caller has lost its right, a `with` block raises the reason.
+    """An `ActiveCall` that is served by a task.
 
-    A user's block is cancelled as soon as the right is lost. Other callers are checked when the block ends. `request` is None
-    for a stream.
+    A `with` block raises an error if the call is no longer allowed.
+
+    A user's block is cancelled as soon as the permission is lost. Other callers are checked when the block
+    ends. `request` is None for a stream.
     """
 
     def __init__(
-        self, guard: Authenticator, judge: MethodAuthorizer, caller: Principal, context: Any, request: Any
+        self,
+        authenticator: Authenticator,
+        authorizer: MethodAuthorizer,
+        caller: Principal,
+        context: Any,
+        request: Any,
     ) -> None:
         self.caller = caller
         self.expires = caller.expires
-        self._guard = guard
-        self._judge = judge
+        self._authenticator = authenticator
+        self._authorizer = authorizer
         self._context = context
         self._request = request
-        self._map = guard.map
+        self._map = authenticator.map
         self._error: KvnodeError | None = None
         self._task: asyncio.Task[Any] | None = None
         self._is_cancelled = False
@@ -240,21 +255,21 @@ class _TaskCall:
         if self.caller.user:
             self._check_if_outdated()  # A stream is not tracked while it sends a response.
             self._task = asyncio.current_task()
-            self._guard.active_calls.add(self)
+            self._authenticator.active_calls.add(self)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self._guard.active_calls.remove(self)
+        self._authenticator.active_calls.remove(self)
         task = self._task
         self._task = None
         if self._is_cancelled and task is not None and task.uncancel():
             return  # The transport has cancelled the call too.
         if kind is None and self._request is None:
-            self.check()  # This also ends a stream without TLS once the node refuses such connections.
+            self.check()  # This also ends a plaintext stream once the node requires TLS.
         elif kind is None or (self._is_cancelled and kind is asyncio.CancelledError):
             self._check_if_outdated()
 
     def check(self) -> Principal:
-        """Return the caller with its current rights. Raises the error that ends the call."""
+        """Return the caller with its current permissions, or raise the error that ends the call."""
         self.reauthorize()
         if self._error is not None:
             raise self._error
@@ -263,22 +278,23 @@ class _TaskCall:
     def _check_if_outdated(self) -> None:
         if (
             self._error is not None
-            or self._guard.map is not self._map
-            or self._guard.wall_clock() >= self.expires
+            or self._authenticator.map is not self._map
+            or self._authenticator.wall_clock() >= self.expires
         ):
             self.check()
 
     def reauthorize(self) -> None:
-        """Cancel the block if the caller has lost its right."""
+        """Cancel the `with` block if the call is no longer allowed."""
         context = self._context
         if self._error is not None or context.done():
             return
         if not self.caller.user and policy.may_write(self._request):
-            return  # The entry node decides about the answer to a forwarded write. Only that node knows the user.
-        self._map = self._guard.map
+            # Only the entry node knows the user of a forwarded write, so it decides about the response.
+            return
+        self._map = self._authenticator.map
         metadata = context.invocation_metadata() or ()
         try:
-            self.caller = self._judge.readmit(
+            self.caller = self._authorizer.readmit(
                 self.caller, context.auth_context(), metadata, context.peer(), self._request
             )
         except KvnodeError as error:
@@ -287,8 +303,8 @@ class _TaskCall:
                 self._is_cancelled = self._task.cancel()
 
 
-def _described(request: Any) -> str | None:
-    """Without values and secrets; None: it changes nothing."""
+def _describe(request: Any) -> str | None:
+    """Describe a request for the audit log, without values or secrets. Return None if it has no writes."""
     if isinstance(request, kv_pb2.BatchRequest | kv_pb2.TxnRequest):
         parts: Iterable[Any] = (
             request.operations
@@ -297,9 +313,13 @@ def _described(request: Any) -> str | None:
         )
         parts = islice(parts, max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX))
         writes = [
-            (which, one) for one in parts if (which := one.WhichOneof("operation") or "") in policy.WRITES
+            (kind, operation)
+            for operation in parts
+            if (kind := operation.WhichOneof("operation") or "") in policy.WRITES
         ]
-        return ", ".join(f"{which} {_described(getattr(one, which))}" for which, one in writes) or None
+        return (
+            ", ".join(f"{kind} {_describe(getattr(operation, kind))}" for kind, operation in writes) or None
+        )
     if hasattr(request, "key_text"):
         return repr(key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):

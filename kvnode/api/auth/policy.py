@@ -1,8 +1,10 @@
-"""Who may call what: one table over every method of every service. A method without a row is refused.
+"""The access policy of every gRPC method. A method that is missing from the table is denied.
 
-Invariant 27: nothing is read, locked, written or told for who may not. So a rule looks at the caller and the request alone,
-never at what is stored, and `door` asks it before a service sees the request. Requests are not validated yet: where one has a
-key both as bytes and as text, the rule sees the first, and validation refuses it.
+Invariant 27: nothing is read, locked, written or disclosed for an unauthorized caller. A rule therefore
+inspects only the caller and the request, never stored data, and runs before the service sees the request.
+
+Requests are not yet validated at that point. If one has a key both as bytes and as text, the rule checks the
+bytes, and validation rejects the request afterwards.
 """
 
 from __future__ import annotations
@@ -22,39 +24,44 @@ from kvnode.security.audit import CHANGE, WRITE
 from kvnode.security.principal import Principal
 
 Rule = Callable[[Principal, Any], None]
-"""Raises `PermissionDenied`."""
+"""A check of one request, which raises the error of `denied` if the caller may not make it."""
 WRITES = ("put", "delete", "increment")
 WRITE_REQUESTS = (
-    *(kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrementRequest),
-    *(kv_pb2.GrantRequest, kv_pb2.RenewRequest, kv_pb2.RevokeRequest),
+    kv_pb2.PutRequest,
+    kv_pb2.DeleteRequest,
+    kv_pb2.IncrementRequest,
+    kv_pb2.GrantRequest,
+    kv_pb2.RenewRequest,
+    kv_pb2.RevokeRequest,
 )
 SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 
 
 class MethodPolicy(NamedTuple):
-    """Of one method."""
+    """The requirements for calling one method."""
 
     right: str = ""
-    """The field of `Permissions` that it takes; empty: whoever is known may call it."""
+    """The required field of `Permissions`. If it is empty, any authenticated caller qualifies."""
     rule: Rule | None = None
-    """What is asked of each request besides."""
+    """An additional check of each request."""
     audited: str = ""
-    """As which event."""
+    """The audit event for calls of the method, or an empty string if they are not audited."""
 
 
 def key_of(request: Any, field: str = "key") -> bytes:
-    """From whichever of its two fields has it."""
+    """Return a key field of the request, from either its bytes form or its text form."""
     key: bytes = getattr(request, field) or getattr(request, f"{field}_text").encode()
     return key
 
 
-def denied(caller: Principal, what: str) -> PermissionDenied | Unavailable:
-    """The error for what the caller may not do."""
-    if caller.kind == "node" and not caller.rights.read:  # (Its clients shall go elsewhere.)
+def denied(caller: Principal, action: str) -> PermissionDenied | Unavailable:
+    """Return the error for a denied action. `action` completes the sentence "CALLER may not ..."."""
+    # The node is not a member. A retryable error makes the clients that it forwards for try another node.
+    if caller.kind == "node" and not caller.rights.read:
         return Unavailable(
-            f"{caller.name} is no member of the cluster, as far as is known here; use another node"
+            f"{caller.name} is not a member of the cluster according to the node it called; use another node"
         )
-    return PermissionDenied(f"{caller} may not {what}", caller=caller, credential=caller.credential)
+    return PermissionDenied(f"{caller} may not {action}", caller=caller, credential=caller.credential)
 
 
 def _read(caller: Principal, request: Any) -> None:
@@ -74,57 +81,59 @@ def _get(caller: Principal, request: kv_pb2.GetRequest) -> None:
         and not request.turn.over
         and not key_of(request).startswith(caller.rights.write)
     ):
-        request.ClearField("turn")  # Who cannot write the key keeps nobody waiting who can.
+        request.ClearField("turn")  # A caller that cannot write the key must not delay those that can.
 
 
 def _put(caller: Principal, request: kv_pb2.PutRequest) -> None:
     _write(caller, request)
-    # `keep_ttl` may keep another user's lease on the key: it neither extends that lease nor attaches another key to it.
+    # `keep_ttl` may keep another user's lease on the key. That is safe, because it neither extends the lease
+    # nor attaches another key to it.
     if request.lease:
-        _own(caller, [request.lease])
+        _require_lease_owner(caller, [request.lease])
 
 
 def _range(caller: Principal, request: Any) -> None:
-    """(A page's token can only narrow it.)"""
+    """Require read permission for the whole range. The page token is ignored, because it only narrows it."""
     bounds = kv_pb2.RangeRequest(
         prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end")
     )
     start, end = range_bounds(bounds)
     if not caller.rights.reads_between(start, end):
-        until = "on" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
+        until = "onwards" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
         raise denied(
             caller,
-            f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; ask for one prefix of its roles",
+            f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; "
+            "limit the range to one prefix that its roles can read",
         )
 
 
-def operation(caller: Principal, one: kv_pb2.BatchOperation) -> None:
-    """The rule of a part of a batch or a transaction."""
-    if (which := one.WhichOneof("operation")) is not None:
-        OPERATIONS[which](caller, getattr(one, which))
+def operation(caller: Principal, item: kv_pb2.BatchOperation) -> None:
+    """Authorize one operation of a batch or a transaction."""
+    if (kind := item.WhichOneof("operation")) is not None:
+        OPERATIONS[kind](caller, getattr(item, kind))
 
 
 def may_write(request: Any) -> bool:
-    """Return True if a request of the service `KV` can change data."""
+    """Return True if a request to the `KV` service can change data."""
     if isinstance(request, kv_pb2.BatchRequest):
-        return any(one.WhichOneof("operation") in WRITES for one in request.operations)
+        return any(item.WhichOneof("operation") in WRITES for item in request.operations)
     if isinstance(request, kv_pb2.TxnRequest):
-        return any(one.WhichOneof("operation") in WRITES for one in (*request.then, *request.otherwise))
+        return any(item.WhichOneof("operation") in WRITES for item in (*request.then, *request.otherwise))
     return isinstance(request, WRITE_REQUESTS)
 
 
 def _batch(caller: Principal, request: kv_pb2.BatchRequest) -> None:
     kv.check_batch(request)
-    for one in request.operations:
-        operation(caller, one)
+    for item in request.operations:
+        operation(caller, item)
 
 
 def _txn(caller: Principal, request: kv_pb2.TxnRequest) -> None:
     txn.check_size(request)
     for compare in request.compare:
         _read(caller, compare)
-    for one in (*request.then, *request.otherwise):
-        operation(caller, one)
+    for item in (*request.then, *request.otherwise):
+        operation(caller, item)
 
 
 def _watch(caller: Principal, request: kv_pb2.WatchRequest) -> None:
@@ -143,24 +152,28 @@ def may_use_lease(caller: Principal, lease: int) -> bool:
     return b"" in caller.rights.write or (bool(caller.rights.write) and lease >> OWNER_SHIFT == caller.number)
 
 
-def _own(caller: Principal, leases: Sequence[int]) -> None:
-    for lease in leases[: limits.RENEW_LEASES_MAX]:  # Validation refuses a longer list.
+def _require_lease_owner(caller: Principal, leases: Sequence[int]) -> None:
+    for lease in leases[: limits.RENEW_LEASES_MAX]:  # Validation rejects a longer list.
         if not may_use_lease(caller, lease):
-            raise denied(caller, f"use lease {lease}: that takes its owner, with the right to write")
+            raise denied(
+                caller, f"use lease {lease}: this requires owning the lease and having write permission"
+            )
 
 
 def _read_all(caller: Principal, request: Any) -> None:
     if b"" not in caller.rights.read:
-        raise denied(caller, "see this, which shows everybody's keys: that takes a role with --read ''")
+        raise denied(
+            caller, "call this method, which can reveal any key: this requires a role with --read ''"
+        )
 
 
 def _sender(caller: Principal, request: Any) -> None:
     if node_of(request.message.from_node) != caller.name:
-        raise PermissionDenied(f"{caller} may not speak as {request.message.from_node[:64]!r}")
+        raise PermissionDenied(f"{caller} may not send messages as node {request.message.from_node[:64]!r}")
 
 
-def _service(name: str, **rows: MethodPolicy) -> dict[str, MethodPolicy]:
-    return {f"/{name}/{method}": row for method, row in rows.items()}
+def _service(name: str, **policies: MethodPolicy) -> dict[str, MethodPolicy]:
+    return {f"/{name}/{method}": policy for method, policy in policies.items()}
 
 
 OPERATIONS: Mapping[str, Rule] = {
@@ -171,8 +184,8 @@ OPERATIONS: Mapping[str, Rule] = {
     "range": _range,
 }
 UNAUTHENTICATED_METHOD = "/grpc.health.v1.Health/Check"
-"""The one method for which nobody is asked who they are."""
-KNOWN = MethodPolicy()
+"""The only method that needs no authentication."""
+AUTHENTICATED = MethodPolicy()
 OPERATE = MethodPolicy("operate")
 READ_ALL = MethodPolicy(rule=_read_all)
 ADMINISTER = MethodPolicy("admin", audited=CHANGE)
@@ -190,13 +203,15 @@ POLICIES: Mapping[str, MethodPolicy] = {
         Operation=MethodPolicy("write"),
         Watch=MethodPolicy(rule=_watch),
         Grant=MethodPolicy(rule=_grant),
-        Renew=MethodPolicy(rule=lambda caller, request: _own(caller, request.leases)),
-        Revoke=MethodPolicy(rule=lambda caller, request: _own(caller, [request.lease]), audited=WRITE),
+        Renew=MethodPolicy(rule=lambda caller, request: _require_lease_owner(caller, request.leases)),
+        Revoke=MethodPolicy(
+            rule=lambda caller, request: _require_lease_owner(caller, [request.lease]), audited=WRITE
+        ),
         Leases=READ_ALL,
     ),
     **_service(
         "kvapi.v1.Cluster",
-        **dict.fromkeys(("Locate", "Topology", "Members"), KNOWN),
+        **dict.fromkeys(("Locate", "Topology", "Members"), AUTHENTICATED),
         **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
         **dict.fromkeys(
             ("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)
@@ -204,7 +219,9 @@ POLICIES: Mapping[str, MethodPolicy] = {
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
         ChangeMembers=ADMINISTER,
     ),
-    **_service("kvapi.v1.Access", WhoAmI=KNOWN, ListAccess=MethodPolicy("admin"), ChangeAccess=ADMINISTER),
+    **_service(
+        "kvapi.v1.Access", WhoAmI=AUTHENTICATED, ListAccess=MethodPolicy("admin"), ChangeAccess=ADMINISTER
+    ),
     **_service(
         "kvapi.v1.Backup",
         BeginBackup=MethodPolicy(rule=_read_all, audited=CHANGE),
@@ -213,14 +230,14 @@ POLICIES: Mapping[str, MethodPolicy] = {
         EndBackup=READ_ALL,
     ),
     **_service("kvapi.v1.Fault", InjectFault=ADMINISTER, Heal=ADMINISTER, ListFaults=OPERATE),
-    **_service("grpc.health.v1.Health", Watch=KNOWN, List=KNOWN),
-    **_service("grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo=KNOWN),
+    **_service("grpc.health.v1.Health", Watch=AUTHENTICATED, List=AUTHENTICATED),
+    **_service("grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo=AUTHENTICATED),
     **{f"/{rpc.service}/{rpc.name}": MethodPolicy("peer", _sender) for rpc in PEER_RPCS.values()},
 }
 LACKS = {
-    "write": "that takes a role that writes",
-    "operate": "that takes a role with --operator",
-    "admin": "that takes the role admin",
-    "peer": "only nodes do",
-    "nobody": "nobody may",
+    "write": "this requires a role with write permission",
+    "operate": "this requires a role with --operator",
+    "admin": "this requires the role admin",
+    "peer": "only nodes may call it",
+    "nobody": "the method has no access policy",
 }

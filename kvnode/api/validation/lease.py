@@ -1,4 +1,4 @@
-"""Validates TTLs, leases and sequential keys."""
+"""Validates TTLs, leases and sequential keys. The checks raise `InvalidRequest`."""
 
 from __future__ import annotations
 
@@ -16,34 +16,37 @@ from kvnode.shard.sequences import sequential_key
 
 
 def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
-    """For a put that `convert` has checked. Raises `InvalidRequest`."""
+    """Validate the TTL, lease and sequential flag of a put whose key is already validated."""
     if not (request.ttl_ms or request.lease or request.sequential):
         return
     check_ttl(request.ttl_ms)
     for name in ("lease", "sequential"):
         if getattr(request, name) and request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
-            raise InvalidRequest(name, "only for strong writes; an eventual one may have ttl_ms")
+            raise InvalidRequest(name, "allowed only for strong writes; an eventual write can use ttl_ms")
     if request.lease and request.ttl_ms:
-        raise InvalidRequest("ttl_ms", "a key has a time of its own, or a lease; give one of them")
+        raise InvalidRequest("ttl_ms", "cannot be combined with lease; set only one of the two")
     if request.lease and shard_of_lease(request.lease) != (shard := shard_map.shard_of(request.key)):
-        where = f"it is of shard {shard_of_lease(request.lease)}, the key of shard {shard}"
-        raise InvalidRequest("lease", f"{where}; grant one with this key, or give the keys the same {{tag}}")
+        where = f"the lease belongs to shard {shard_of_lease(request.lease)}, but the key to shard {shard}"
+        raise InvalidRequest(
+            "lease", f"{where}; grant a lease for this key, or give the keys the same {{tag}}"
+        )
     if request.sequential:
         kv.check_key(sequential_key(request.key, 0))
         if hashed_part(request.key) == request.key:
             raise InvalidRequest(
-                "sequential", "the key needs a {tag}, or what is appended would change its shard"
+                "sequential",
+                "the key needs a {tag}, because the appended number would otherwise change its shard",
             )
 
 
 def check_increment(request: kv_pb2.IncrementRequest, shard_map: ShardMap) -> None:
-    """As `check_put`."""
+    """Validate the TTL of an increment."""
     if request.ttl_ms:
         check_ttl(request.ttl_ms)
 
 
 def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart, shard_map: ShardMap) -> None:
-    """As `check_put`."""
+    """Validate the TTLs, leases and sequential keys in both branches of a transaction."""
     for name, branch in (("then", request.then), ("else", request.otherwise)):
         for number, operation in enumerate(branch):
             with field_path(f"{name}[{number}].{operation.WhichOneof('operation')}"):
@@ -52,27 +55,36 @@ def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart,
 
 
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
-    """As `check_put`; afterwards `key` and `ttl_ms` are set."""
+    """Validate a lease grant, and normalize its `key` and `ttl_ms` in place."""
     kv.decode_text_fields(request, "key", "key_text")
     if not request.key:
-        raise InvalidRequest("key", "empty; a lease belongs to one shard: name a key that it is for")
+        raise InvalidRequest(
+            "key", "must not be empty; a lease belongs to one shard, so name a key that will use it"
+        )
     request.ttl_ms = request.ttl_ms or limits.LEASE_TTL_MS_DEFAULT
     if not limits.LEASE_TTL_MS_MIN <= request.ttl_ms <= limits.LEASE_TTL_MS_MAX:
         raise InvalidRequest(
-            "ttl_ms", f"{request.ttl_ms}; a lease has from 5 s, so that an election fits in, to a day"
+            "ttl_ms",
+            f"{request.ttl_ms} is out of range; a lease's TTL must be between 5 s and one day, "
+            "so that it outlasts an election",
         )
 
 
 def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None:
-    """As `check_put`, for ids."""
+    """Check the number and the form of lease ids. `field` is the field's name in errors."""
     if not 0 < len(leases) <= limits.RENEW_LEASES_MAX:
-        raise InvalidRequest(field, f"{len(leases)}; a call takes 1 to {limits.RENEW_LEASES_MAX}")
+        raise InvalidRequest(
+            field, f"got {len(leases)} leases, but a call takes 1 to {limits.RENEW_LEASES_MAX}"
+        )
     for lease in leases:
         if not 0 < lease < 1 << 63 or shard_of_lease(lease) >= shard_map.shards:
-            raise InvalidRequest(field, f"{lease} is no lease of this cluster")
+            raise InvalidRequest(field, f"{lease} is not a valid lease id in this cluster")
 
 
 def check_ttl(ttl_ms: int) -> None:
-    """Raises `InvalidRequest` for what is no key's time; 0 is none."""
+    """Check that a key's TTL is in range. 0 means that the key has no TTL."""
     if ttl_ms and not limits.KEY_TTL_MS_MIN <= ttl_ms <= limits.KEY_TTL_MS_MAX:
-        raise InvalidRequest("ttl_ms", f"{ttl_ms}; a key has from {limits.KEY_TTL_MS_MIN} ms to 100 years")
+        raise InvalidRequest(
+            "ttl_ms",
+            f"{ttl_ms} is out of range; a key's TTL must be between {limits.KEY_TTL_MS_MIN} ms and 100 years",
+        )

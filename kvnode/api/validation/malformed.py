@@ -1,7 +1,8 @@
-"""Requests that are not a message of their method's type: INVALID_ARGUMENT, and a word about what could not be read.
+"""Rejects requests that cannot be parsed with INVALID_ARGUMENT and the parser's message.
 
-Owns the deserializers of all services. grpcio by itself answers such a request with UNKNOWN, ends a stream as if all were
-well, and writes a traceback into the log each time, which anybody who reaches the port could fill a disk with.
+This module wraps the deserializers of all services. By default, grpcio answers such a request with UNKNOWN,
+ends a stream as if it had succeeded, and logs a traceback. Any client that can reach the port could fill the
+disk with those tracebacks.
 """
 
 from __future__ import annotations
@@ -19,50 +20,50 @@ Behavior = Callable[[Any, Any], Any]
 
 
 class MalformedRequest(NamedTuple):
-    """In place of a request that could not be read."""
+    """A placeholder for a request that could not be parsed."""
 
     why: str
 
 
 class DecodingServer:
-    """Stands between a service's generated registration and the server: every handler gets a deserializer that never raises.
+    """Wraps a server, and gives every registered handler a deserializer that never raises.
 
-    Pass it to `add_…Servicer_to_server` instead of the server. A service with a stream of requests meets what could not be
-    read as an `InvalidRequest` that the stream raises.
+    Pass it to `add_…Servicer_to_server` instead of the server. If a request in a stream cannot be parsed, the
+    service's request iterator raises `InvalidRequest`.
     """
 
     def __init__(self, server: Any) -> None:
         self._server = server
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """Registers the handlers, each made safe at its first call."""
+        """Register generic handlers. Each method is wrapped at its first call."""
         self._server.add_generic_rpc_handlers(tuple(_SafeHandler(handler) for handler in handlers))
 
     def add_registered_method_handlers(
         self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
     ) -> None:
-        """Registers the handlers of a service by name."""
+        """Wrap and register the handlers of a service by method name."""
         safe = {name: _safe(handler) for name, handler in handlers.items()}
         self._server.add_registered_method_handlers(service, safe)
 
 
 class _SafeHandler(grpc.GenericRpcHandler):
-    """A generic handler for the asyncio server of grpcio 1.81, which ignores `add_registered_method_handlers`."""
+    """A generic handler for the asyncio server of grpcio 1.81, which ignores registered method handlers."""
 
     def __init__(self, inner: grpc.GenericRpcHandler) -> None:
         self._inner = inner
-        self._made: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
+        self._wrapped: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         method = handler_call_details.method
-        found = self._made.get(method)
+        found = self._wrapped.get(method)
         if found is None:
             inner = self._inner.service(handler_call_details)
             if inner is None:
                 return None
-            found = self._made[method] = _safe(inner)
+            found = self._wrapped[method] = _safe(inner)
         return found
 
 
@@ -95,25 +96,25 @@ def _deserializer(inner: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
 
 
 def _serializer(inner: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
-    """What many callers get is serialized once, by the service."""
+    """Return a serializer that passes bytes through, so that a service can encode a shared response once."""
     return lambda response: response if type(response) is bytes else inner(response)
 
 
-def _unreadable(request: MalformedRequest) -> InvalidRequest:
+def _parse_error(request: MalformedRequest) -> InvalidRequest:
     return InvalidRequest("request", f"cannot be parsed: {request.why}")
 
 
-async def _readable(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
+async def _raise_on_malformed(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
     async for request in requests:
         if type(request) is MalformedRequest:
-            raise _unreadable(request)
+            raise _parse_error(request)
         yield request
 
 
 def _unary_unary(inner: Behavior) -> Behavior:
     async def behavior(request: Any, context: Any) -> Any:
         if type(request) is MalformedRequest:
-            await abort(context, _unreadable(request))
+            await abort(context, _parse_error(request))
         return await inner(request, context)
 
     return behavior
@@ -122,7 +123,7 @@ def _unary_unary(inner: Behavior) -> Behavior:
 def _unary_stream(inner: Behavior) -> Behavior:
     async def behavior(request: Any, context: Any) -> AsyncIterator[Any]:
         if type(request) is MalformedRequest:
-            await abort(context, _unreadable(request))
+            await abort(context, _parse_error(request))
         async for response in inner(request, context):
             yield response
 
@@ -131,14 +132,14 @@ def _unary_stream(inner: Behavior) -> Behavior:
 
 def _stream_unary(inner: Behavior) -> Behavior:
     async def behavior(requests: AsyncIterator[Any], context: Any) -> Any:
-        return await inner(_readable(requests), context)
+        return await inner(_raise_on_malformed(requests), context)
 
     return behavior
 
 
 def _stream_stream(inner: Behavior) -> Behavior:
     async def behavior(requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        async for response in inner(_readable(requests), context):
+        async for response in inner(_raise_on_malformed(requests), context):
             yield response
 
     return behavior

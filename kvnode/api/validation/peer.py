@@ -1,8 +1,9 @@
-"""Validates peers' requests, as `convert` and `check_txn` check clients'.
+"""Validates the requests and responses that this node receives from its peers.
 
-Peers are trusted not to lie, but not to be well-formed: a damaged or misbuilt message must neither reach a log, where it would
-halt every replica at its apply and again at each start, nor halt this node. What is refused here, no correct node of this
-release sends. Never: decides whether what is well-formed is true.
+Peers are trusted not to lie, but their messages may be corrupt or built wrongly. Such a message must not
+crash this node. It must also never reach a log, where it would halt every replica that applies it, again
+after each restart. The checks reject only messages that no correct node sends, and cannot tell if a
+well-formed message is true.
 """
 
 from __future__ import annotations
@@ -23,11 +24,11 @@ from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Shard
 
 NAME_SIZE_MAX: Final = 80
-"""Characters of a member's name: a node's, and the number of its data directory."""
+"""The maximum length of a member's name, which is a node name and the number of its data directory."""
 
 
 class PeerValidator:
-    """Of one node: what its shards and their replicas make of a request."""
+    """Checks peer messages against the shard map and the state of the local replicas."""
 
     def __init__(self, me: NodeName, shard_map: ShardMap, replicas: dict[Shard, Replica]) -> None:
         self._me = me
@@ -47,41 +48,45 @@ class PeerValidator:
             members_pb2.IntroduceRequest: self._introduction,
             members_pb2.ChangeRequest: self._change,
         }
-        self._answers: dict[type, Callable[[Any], None]] = {
-            failure_detection_pb2.HeartbeatResponse: self._acks,
+        self._responses: dict[type, Callable[[Any], None]] = {
+            failure_detection_pb2.HeartbeatResponse: self._heartbeat_response,
             election_pb2.RequestVoteResponse: lambda answer: self._check_term(
                 "term", answer.shard, answer.term
             ),
-            replication_pb2.AppendResponse: self._appended,
-            replication_pb2.ReplicateEventualResponse: self._held,
+            replication_pb2.AppendResponse: self._append_response,
+            replication_pb2.ReplicateEventualResponse: self._eventual_response,
             members_pb2.IntroduceResponse: self._introduction,
         }
 
     def request(self, request: Any) -> None:
-        """Raises `InvalidRequest` for a request that no correct peer sends. Of other nodes' shards the handler speaks."""
+        """Raise `InvalidRequest` for a request that no correct peer sends.
+
+        Requests for shards that this node does not host are left to their handlers.
+        """
         check = self._requests.get(type(request))
         if check is not None:
             check(request)
 
     def answer(self, answer: Any) -> None:
-        """The same for an answer."""
-        check = self._answers.get(type(answer))
+        """Raise `InvalidRequest` for a response that no correct peer sends."""
+        check = self._responses.get(type(answer))
         if check is not None:
             check(answer)
 
-    # ---- consensus --------------------------------------------------------------------------------------------------
+    # ---- consensus -----------------------------------------------------------------------------------------
 
     def _check_term(self, field: str, shard: Shard, term: int) -> None:
         replica = self._replicas.get(shard)
         if replica is not None:
-            _refuse(field, validation.validate_term(replica.raft, term))
+            _raise_if(field, validation.validate_term(replica.raft, term))
 
     def _vote(self, request: election_pb2.RequestVoteRequest) -> None:
         self._check_term("term", request.shard, request.term)
         if max(request.last_log_index, request.last_log_term) > NUMBER_MAX:
             raise InvalidRequest(
                 "last_log_index",
-                f"a log cannot end at {request.last_log_index}, term {request.last_log_term}",
+                f"the last log index {request.last_log_index} or its term {request.last_log_term} is out of "
+                "range",
             )
 
     def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> None:
@@ -90,8 +95,10 @@ class PeerValidator:
             _check_address("address", request.address)
         for number, lead in enumerate(request.leads[:]):
             replica = self._replicas.get(lead.shard)
-            if replica is not None and (why := validation.validate_leader(replica.raft, sender, lead.term)):
-                raise InvalidRequest(f"leads[{number}].term", why)
+            if replica is not None and (
+                problem := validation.validate_leader(replica.raft, sender, lead.term)
+            ):
+                raise InvalidRequest(f"leads[{number}].term", problem)
 
     def _append(self, request: replication_pb2.AppendRequest) -> None:
         sender = request.message.from_node
@@ -100,50 +107,55 @@ class PeerValidator:
             if replica is None:
                 self._check_shard(append.shard)
                 continue
-            if why := validation.validate_leader(replica.raft, sender, append.term):
-                raise InvalidRequest(f"appends[{number}].term", why)
-            if why := validation.validate_append(replica.raft, append):
-                raise InvalidRequest(f"appends[{number}].entries", why)
+            if problem := validation.validate_leader(replica.raft, sender, append.term):
+                raise InvalidRequest(f"appends[{number}].term", problem)
+            if problem := validation.validate_append(replica.raft, append):
+                raise InvalidRequest(f"appends[{number}].entries", problem)
 
     def _snapshot(self, request: replication_pb2.InstallSnapshotRequest) -> None:
         replica = self._replicas.get(request.shard)
         if replica is not None:
-            _refuse("term", validation.validate_leader(replica.raft, request.message.from_node, request.term))
+            _raise_if(
+                "term", validation.validate_leader(replica.raft, request.message.from_node, request.term)
+            )
         if not 0 < request.last_index <= NUMBER_MAX or not 0 < request.last_term <= request.term:
             raise InvalidRequest(
                 "last_index",
-                f"no snapshot of term {request.term} ends at {request.last_index}, term {request.last_term}",
+                f"a snapshot sent in term {request.term} cannot end at index {request.last_index}, "
+                f"term {request.last_term}",
             )
 
-    def _acks(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
+    def _heartbeat_response(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
         if answer.lives and answer.address:
             _check_address("address", answer.address)
         for number, ack in enumerate(answer.acks[:]):
             replica = self._replicas.get(ack.shard)
-            if replica is not None and (why := validation.validate_term(replica.raft, ack.term)):
-                raise InvalidRequest(f"acks[{number}].term", why)
-        if answer.HasField("map") and (why := validate_map(answer.map, self._map.shards)):
-            raise InvalidRequest("map", why)
+            if replica is not None and (problem := validation.validate_term(replica.raft, ack.term)):
+                raise InvalidRequest(f"acks[{number}].term", problem)
+        if answer.HasField("map") and (problem := validate_map(answer.map, self._map.shards)):
+            raise InvalidRequest("map", problem)
 
-    def _appended(self, answer: replication_pb2.AppendResponse) -> None:
+    def _append_response(self, answer: replication_pb2.AppendResponse) -> None:
         for number, result in enumerate(answer.results[:]):
             replica = self._replicas.get(result.shard)
             if replica is None:
-                self._check_answered(f"results[{number}]", result.shard)
+                self._check_response_shard(f"results[{number}]", result.shard)
                 continue
-            if why := validation.validate_term(replica.raft, result.term):
-                raise InvalidRequest(f"results[{number}].term", why)
+            if problem := validation.validate_term(replica.raft, result.term):
+                raise InvalidRequest(f"results[{number}].term", problem)
             if result.index > NUMBER_MAX:
-                raise InvalidRequest(f"results[{number}].index", f"a log cannot have an entry {result.index}")
+                raise InvalidRequest(f"results[{number}].index", f"log index {result.index} is out of range")
 
-    # ---- members ----------------------------------------------------------------------------------------------------
+    # ---- members -------------------------------------------------------------------------------------------
 
     def _introduction(self, message: members_pb2.IntroduceRequest | members_pb2.IntroduceResponse) -> None:
         if message.HasField("map"):
-            if why := validate_map(message.map, self._map.shards):
-                raise InvalidRequest("map", why)
+            if problem := validate_map(message.map, self._map.shards):
+                raise InvalidRequest("map", problem)
         elif max(len(message.message.from_node), len(message.zone)) > NAME_SIZE_MAX:
-            raise InvalidRequest("message.from_node", "no node has such a name")
+            raise InvalidRequest(
+                "message.from_node", f"the node name or zone is longer than {NAME_SIZE_MAX} characters"
+            )
 
     def _change(self, request: members_pb2.ChangeRequest) -> None:
         if request.HasField("new_address"):
@@ -156,10 +168,12 @@ class PeerValidator:
             moved = request.moved
             if moved.shard >= self._map.shards or not moved.replicas.voters:
                 raise InvalidRequest(
-                    "moved.shard", f"no shard {moved.shard} can be held by {list(moved.replicas.voters)[:9]}"
+                    "moved.shard",
+                    f"shard {moved.shard} does not exist, or its list of voters is empty: "
+                    f"{list(moved.replicas.voters)[:9]}",
                 )
 
-    # ---- eventual writes --------------------------------------------------------------------------------------------
+    # ---- eventual writes -----------------------------------------------------------------------------------
 
     def _eventual(self, request: replication_pb2.ReplicateEventualRequest) -> None:
         for number, batch in enumerate(request.batches):
@@ -168,14 +182,19 @@ class PeerValidator:
                 self._check_shard(batch.shard)
                 continue
             path = f"batches[{number}]"
-            # (Of any other node: a former member's writes are passed on until they have their places.)
+            # Accept any other origin, because a former member's writes are handed off until they are in the
+            # log.
             if not 0 < len(batch.node) <= NAME_SIZE_MAX or batch.node == self._me:
                 raise InvalidRequest(
                     f"{path}.node",
-                    f"{self._me} takes no eventual writes of {batch.node[:64]!r} for shard {batch.shard}",
+                    f"{self._me} does not accept eventual writes with origin {batch.node[:64]!r} for shard "
+                    f"{batch.shard}",
                 )
             if max(batch.incarnation, batch.sequenced) > NUMBER_MAX:
-                raise InvalidRequest(f"{path}.sequenced", f"there cannot be {batch.sequenced} writes")
+                raise InvalidRequest(
+                    f"{path}.sequenced",
+                    f"sequence number {batch.sequenced} or incarnation {batch.incarnation} is out of range",
+                )
             for position, write in enumerate(batch.writes):
                 self._check_write(f"{path}.writes[{position}]", batch, write)
 
@@ -184,40 +203,48 @@ class PeerValidator:
     ) -> None:
         if (write.node, write.incarnation) != (batch.node, batch.incarnation):
             raise InvalidRequest(
-                f"{path}.node", f"the write is of {write.node[:64]!r}, its batch of {batch.node!r}"
+                f"{path}.node",
+                f"the write is from {write.node[:64]!r}, incarnation {write.incarnation}, "
+                f"but its batch is from {batch.node!r}, incarnation {batch.incarnation}",
             )
         if not write.sequence or max(write.sequence, write.hlc, write.base) > NUMBER_MAX:
             raise InvalidRequest(
                 f"{path}.sequence",
-                f"no write can have number {write.sequence}, clock {write.hlc}, base {write.base}",
+                f"sequence number {write.sequence}, timestamp {write.hlc} or base {write.base} is out of "
+                "range",
             )
         with txn.field_path(path):
             self._check_key(batch.shard, write.key)
             kv.check_value(write.value)
             lease.check_ttl(write.ttl_ms)
 
-    def _held(self, answer: replication_pb2.ReplicateEventualResponse) -> None:
+    def _eventual_response(self, answer: replication_pb2.ReplicateEventualResponse) -> None:
         for number, held in enumerate(answer.held):
-            self._check_answered(f"held[{number}]", held.shard)
+            self._check_response_shard(f"held[{number}]", held.shard)
 
-    def _check_answered(self, path: str, shard: Shard) -> None:
-        # (This node may have given the shard up since it asked.)
+    def _check_response_shard(self, path: str, shard: Shard) -> None:
+        # Accept any existing shard, because it may have moved away since this node sent the request.
         if shard >= self._map.shards:
             raise InvalidRequest(
-                f"{path}.shard", f"there is no shard {shard}, the cluster has {self._map.shards}"
+                f"{path}.shard", f"there is no shard {shard}; the cluster has {self._map.shards} shards"
             )
 
     def _check_shard(self, shard: Shard) -> None:
-        """Raises `StaleShardMap` for a shard that there is not; others may be on their way here, or have left."""
+        """Raise `StaleShardMap` if the shard does not exist.
+
+        Any existing shard may be moving to or from this node.
+        """
         if shard >= self._map.shards:
-            raise StaleShardMap(f"there is no shard {shard}, the cluster has {self._map.shards}", shard=shard)
+            raise StaleShardMap(
+                f"there is no shard {shard}; the cluster has {self._map.shards} shards", shard=shard
+            )
 
     def _check_key(self, shard: Shard, key: bytes) -> None:
         kv.check_key(key)
         if self._map.shard_of(key) != shard:
-            raise InvalidRequest("key", f"it belongs to shard {self._map.shard_of(key)}, not to {shard}")
+            raise InvalidRequest("key", f"belongs to shard {self._map.shard_of(key)}, not to shard {shard}")
 
-    # ---- two-phase commit -------------------------------------------------------------------------------------------
+    # ---- two-phase commit ----------------------------------------------------------------------------------
 
     def _prepare(self, request: two_phase_commit_pb2.PrepareRequest) -> None:
         _check_start(request.transaction)
@@ -227,7 +254,8 @@ class PeerValidator:
             or not {request.shard, request.anchor} <= participants.keys()
         ):
             raise InvalidRequest(
-                "participants", "each shard is listed once, the anchor and the shard asked among them"
+                "participants",
+                "must list each shard once, and must include the anchor and the receiving shard",
             )
         self._check_part(request.shard, request.part)
 
@@ -240,12 +268,13 @@ class PeerValidator:
             if count > limits.TRANSACTION_OPERATIONS_MAX:
                 raise InvalidRequest(
                     "then",
-                    f"{count} operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}",
+                    f"the transaction has {count} comparisons and operations, "
+                    f"but the limit is {limits.TRANSACTION_OPERATIONS_MAX}",
                 )
             for path, key in txn.check_operations(part.compare, part.then, part.otherwise):
                 if self._map.shard_of(key) != shard:
                     raise InvalidRequest(
-                        path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to {shard}"
+                        path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to shard {shard}"
                     )
             lease.check_txn(part, self._map)
 
@@ -257,28 +286,25 @@ class PeerValidator:
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "response",
-                f"{size} bytes, at most {limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX} are remembered",
+                f"has {size} bytes, but the limit for a stored response is "
+                f"{limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX}",
             )
 
     @staticmethod
     def _resolve(request: two_phase_commit_pb2.ResolveRequest) -> None:
         _check_start(request.transaction)
         if request.committed_at > NUMBER_MAX:
-            raise InvalidRequest(
-                "committed_at", f"{request.committed_at} is not a time that a clock of this cluster can show"
-            )
+            raise InvalidRequest("committed_at", f"timestamp {request.committed_at} is out of range")
 
 
-def _refuse(field: str, why: str | None) -> None:
-    if why is not None:
-        raise InvalidRequest(field, why)
+def _raise_if(field: str, problem: str | None) -> None:
+    if problem is not None:
+        raise InvalidRequest(field, problem)
 
 
 def _check_start(transaction: two_phase_commit_pb2.TransactionId) -> None:
     if transaction.start > NUMBER_MAX:
-        raise InvalidRequest(
-            "transaction.start", f"{transaction.start} is not a time that a clock of this cluster can show"
-        )
+        raise InvalidRequest("transaction.start", f"timestamp {transaction.start} is out of range")
 
 
 def _check_address(field: str, address: str) -> None:

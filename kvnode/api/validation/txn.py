@@ -1,4 +1,4 @@
-"""Validates transactions and translates their text fields, as `convert` does for single operations."""
+"""Validates transactions and converts their text fields. The checks raise `InvalidRequest`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest
 
-_UNUSED = (
+_FORBIDDEN_FIELDS = (
     "consistency",
     "if_revision",
     "acks",
@@ -23,11 +23,11 @@ _UNUSED = (
     "shard",
     "turn",
 )
-"""Fields of single operations that a transaction decides by itself."""
+"""The fields of single operations that are not allowed inside a transaction."""
 
 
 def check_txn(request: kv_pb2.TxnRequest) -> None:
-    """Raises `InvalidRequest`; afterwards all keys and values are bytes."""
+    """Validate a transaction, and convert all its keys and values to bytes in place."""
     check_size(request)
     for _ in check_operations(request.compare, request.then, request.otherwise):
         pass
@@ -38,18 +38,21 @@ def check_txn(request: kv_pb2.TxnRequest) -> None:
 
 
 def check_size(request: kv_pb2.TxnRequest) -> None:
-    """Raises `InvalidRequest`; before anything goes through its parts."""
+    """Check that the transaction is neither empty nor too large. Call this before iterating over it."""
     count = len(request.compare) + len(request.then) + len(request.otherwise)
     if not count:
         raise InvalidRequest("then", "the transaction is empty; add a comparison or an operation")
     if count > limits.TRANSACTION_OPERATIONS_MAX:
         raise InvalidRequest(
             "then",
-            f"{count} comparisons and operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}",
+            f"the transaction has {count} comparisons and operations, "
+            f"but the limit is {limits.TRANSACTION_OPERATIONS_MAX}",
         )
     if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
         raise InvalidRequest(
-            "then", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}"
+            "then",
+            f"the transaction has {request.ByteSize()} bytes, "
+            f"but the limit is {limits.REQUEST_SIZE_BYTES_MAX}",
         )
 
 
@@ -58,7 +61,7 @@ def check_operations(
     then: Iterable[kv_pb2.BatchOperation],
     otherwise: Iterable[kv_pb2.BatchOperation],
 ) -> Iterator[tuple[str, bytes]]:
-    """Yields path and key of everything that has one key, checked. Raises `InvalidRequest`."""
+    """Validate the comparisons and operations, and yield the field path and key of all except ranges."""
     for number, compare in enumerate(compares):
         _check_compare(f"compare[{number}]", compare)
         yield f"compare[{number}].key", compare.key
@@ -78,9 +81,9 @@ def check_operations(
 
 def _check_compare(path: str, compare: kv_pb2.Compare) -> None:
     if compare.WhichOneof("operand") is None:
-        raise InvalidRequest(path, "nothing to compare with; give value, number, revision or exists")
+        raise InvalidRequest(path, "the comparison has no operand; set value, number, revision or exists")
     if compare.operator not in kv_pb2.CompareOperator.values():
-        raise InvalidRequest(f"{path}.operator", f"{compare.operator} is not a comparison")
+        raise InvalidRequest(f"{path}.operator", f"{compare.operator} is not a valid comparison operator")
     with field_path(path):
         kv.decode_text_fields(compare, "key", "key_text")
         if compare.WhichOneof("operand") == "value_text":
@@ -93,47 +96,48 @@ def _check_compare(path: str, compare: kv_pb2.Compare) -> None:
 
 
 def _check_operation(path: str, operation: kv_pb2.BatchOperation) -> bytes | None:
-    """The key that it reads or writes, if it is one."""
-    which = operation.WhichOneof("operation")
-    if which is None:
-        raise InvalidRequest(path, "it is empty; a transaction takes put, get, delete, increment and range")
-    one: Any = getattr(operation, which)
-    for name in _UNUSED:
-        field = one.DESCRIPTOR.fields_by_name.get(name)
+    """Validate one operation, and return its key, or None for a range."""
+    kind = operation.WhichOneof("operation")
+    if kind is None:
+        raise InvalidRequest(path, "the operation is empty; set put, get, delete, increment or range")
+    request: Any = getattr(operation, kind)
+    for name in _FORBIDDEN_FIELDS:
+        field = request.DESCRIPTOR.fields_by_name.get(name)
         is_set = field is not None and (
-            one.HasField(name) if field.has_presence else bool(getattr(one, name))
+            request.HasField(name) if field.has_presence else bool(getattr(request, name))
         )
-        strong = name == "consistency" and one.consistency == kv_pb2.CONSISTENCY_STRONG
+        strong = name == "consistency" and request.consistency == kv_pb2.CONSISTENCY_STRONG
         if is_set and not strong:
-            raise InvalidRequest(f"{path}.{which}.{name}", "does not apply inside a transaction")
-    with field_path(f"{path}.{which}"):
-        if which == "range":
-            _check_range(one)
+            raise InvalidRequest(f"{path}.{kind}.{name}", "not allowed inside a transaction")
+    with field_path(f"{path}.{kind}"):
+        if kind == "range":
+            _check_range(request)
             return None
-        kv.decode_text_fields(one, "key", "key_text")
-        kv.check_key(one.key)
-        if which == "increment":
-            kv.check_bounds(one)
-        if which == "put":
-            kv.decode_text_fields(one, "value", "value_text")
-            kv.check_value(one.value)
-    return bytes(one.key)
+        kv.decode_text_fields(request, "key", "key_text")
+        kv.check_key(request.key)
+        if kind == "increment":
+            kv.check_bounds(request)
+        if kind == "put":
+            kv.decode_text_fields(request, "value", "value_text")
+            kv.check_value(request.value)
+    return bytes(request.key)
 
 
 def _check_range(request: kv_pb2.RangeRequest) -> None:
     kv.decode_text_fields(request, "prefix", "prefix_text")
     if not request.prefix:
-        raise InvalidRequest("prefix", "empty; a range in a transaction needs a prefix")
+        raise InvalidRequest("prefix", "must not be empty for a range inside a transaction")
     for name in ("count_only", "reverse", "start_text", "end_text"):
         if getattr(request, name):
             raise InvalidRequest(
-                name, "a range of a transaction has a prefix, a limit and keys_only, and nothing else"
+                name,
+                "not allowed inside a transaction, where a range supports only prefix, limit and keys_only",
             )
     kv.check_range_limits(request)
 
 
 class field_path:
-    """Puts the path of a part in front of the fields of its errors."""
+    """A context manager that prefixes the field of an `InvalidRequest` with its parent's path."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -147,7 +151,7 @@ class field_path:
 
 
 def show_text(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
-    """Adds keys and values as text to what was read."""
+    """Set the text form of the keys and values in a transaction's read results."""
     for operation, result in zip(
         request.then if response.succeeded else request.otherwise, response.results, strict=False
     ):

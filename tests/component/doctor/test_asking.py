@@ -54,7 +54,7 @@ async def test_members_are_those_that_the_cluster_counts_on() -> None:
         node_shards("n1", "10.0.0.1:7401"),
         node_shards("n2~2", "10.0.0.2:7402"),
         node_shards("n3", "10.0.0.3:7401", plan=cluster_pb2.MEMBER_PLAN_REMOVE),
-        node_shards("n4", "10.0.0.4:7401", uid="", waits_for="it is invited, and has not come yet"),
+        node_shards("n4", "10.0.0.4:7401", uid="", waits_for="it was added but has not joined yet"),
         node_shards("n5", "10.0.0.5:7401", waits_for="its data directory is empty"),
     ]
     async with serving(node) as address:
@@ -82,7 +82,7 @@ async def test_node_that_belongs_to_no_cluster_yet_says_what_it_waits_for(transp
         answer = await ask(address, transport)
     finally:
         await room.stop()
-    assert answer == ProbeFailure("this node serves nothing yet: n2 is no member yet", is_new=True)
+    assert answer == ProbeFailure("this node is not serving yet: n2 is no member yet", is_new=True)
 
 
 async def test_clock_that_jumps_between_question_and_answer_counts_for_half() -> None:

@@ -115,7 +115,7 @@ def test_port_that_is_held_is_this_nodes_or_somebody_elses(
 
 def test_port_of_a_node_that_waits_to_be_taken_in_is_its_own(taken: str, tmp_path: Path) -> None:
     """It says so, and not which node it is: that it runs is known by its data directory."""
-    waits = ProbeFailure("this node serves nothing yet", is_new=True)
+    waits = ProbeFailure("this node is not serving yet", is_new=True)
     severities = [check_port(subject_at(taken, tmp_path, pid), waits).severity for pid in (17, 0)]
     assert severities == [Severity.OK, Severity.PROBLEM]
 

@@ -16,8 +16,8 @@ from kvnode.types import Origin
 @pytest.mark.parametrize(
     ("leader", "error", "said"),
     [
-        ("n2", NotLeader, "n1 does not lead it; ask n2 at n2:7401"),
-        ("", NoLeader, "shard 0 has no leader that n1 knows of"),
+        ("n2", NotLeader, "n1 is not the leader; send the request to n2 at n2:7401"),
+        ("", NoLeader, "shard 0 has no leader known to n1"),
     ],
 )
 async def test_transfer_asked_of_a_follower_names_the_leader_or_says_that_there_is_none(

@@ -106,7 +106,7 @@ async def test_transaction_past_its_deadline_behind_an_older_one_says_so(harness
     await harness.lock(txn(9, 1), put(b"b"))
     older = asyncio.ensure_future(until_free(harness, Locks(writes=(b"a", b"b")), 60.0, OLD))
     await turns()
-    with pytest.raises(DeadlineExpired, match="older transactions waited"):
+    with pytest.raises(DeadlineExpired, match="older transactions were waiting"):
         await until_free(harness, Locks(writes=(b"a",)), 0.5, YOUNG)
     older.cancel()
 

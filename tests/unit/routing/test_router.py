@@ -401,16 +401,6 @@ async def test_range_whose_remote_part_was_cut_ends_where_that_does(reverse: boo
     assert ([item.key for item in page.items], page.next_page_token) == ([here, beyond], b"")
 
 
-async def test_range_backwards_with_a_node_of_an_older_version_is_refused(harness: RouterHarness) -> None:
-    """It does not know the field, and would give the first keys for the last."""
-    harness.follow("2")
-    harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=b"a")])
-    with pytest.raises(Unavailable, match="older version"):
-        await harness.ranges.range(
-            kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5, reverse=True), context(harness)
-        )
-
-
 @pytest.mark.parametrize(
     ("prefix", "one_shard"),
     [

@@ -90,7 +90,7 @@ def test_session_of_another_history_is_refused_whatever_its_index(
     seen = position(revision=1)
     seen.history = replica.machine.history - behind
     with (
-        pytest.raises(SessionLost, match=r"no longer exists.*begin a new session")
+        pytest.raises(SessionLost, match=r"another cluster.*start a new session")
         if refused
         else nullcontext()
     ):

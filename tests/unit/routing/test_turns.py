@@ -46,7 +46,7 @@ async def test_transactions_in_line_read_one_after_the_other(harness: TwoPhaseHa
     second = read(harness, B)
     third = read(harness, C)
     assert await settled(second, third) == [False, False]
-    with pytest.raises(Conflict, match="stand in line"):
+    with pytest.raises(Conflict, match="are queued"):
         await read(harness, D, wait=False)
     assert [(shard, count) for shard, _, count, _ in harness.local.turns.lines()] == [(0, 2)]
     harness.local.turns.end(A)
@@ -128,7 +128,7 @@ async def test_line_that_is_longer_than_the_callers_time_is_refused_at_once(harn
     await asyncio.sleep(0.4)
     harness.local.turns.end(A)
     await turns()
-    with pytest.raises(Overloaded, match=r"2 transactions stand in line for key .* some 0\.8 s") as refused:
+    with pytest.raises(Overloaded, match=r"2 transactions are queued for key .* wait of 0\.8 s") as refused:
         await read(harness, D, within_ms=700)
     assert refused.value.retry_after_ms == pytest.approx(800, abs=5)
     patient = read(harness, D, within_ms=900)

@@ -213,7 +213,7 @@ def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=1.0)
         peers.answers["n2"].set()
-        peers.refusing["n2"] = NotAMember("this node serves nothing yet")
+        peers.refusing["n2"] = NotAMember("this node is not serving yet")
         peers.heartbeats.start()
         await asyncio.sleep(1.5)
         assert not peers.heartbeats.is_rejected()

@@ -22,7 +22,7 @@ from kvnode.errors import (
 )
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
-from kvnode.routing.leader_client import ATTEMPT_MAX, LeaderClient
+from kvnode.routing.leader_client import ATTEMPT_TIMEOUT, LeaderClient
 from kvnode.routing.shard_map import ShardMap
 from tests.sim.loop import run
 
@@ -86,7 +86,7 @@ class World:
 def test_request_to_a_known_leader_is_asked_once() -> None:
     """Its answer is the answer; it has at most so long that another leader may be tried."""
     world = World(ANSWER)
-    assert (world.ask(9.0), world.asked, world.timeouts) == (ANSWER, ["2"], [ATTEMPT_MAX])
+    assert (world.ask(9.0), world.asked, world.timeouts) == (ANSWER, ["2"], [ATTEMPT_TIMEOUT])
 
 
 def test_request_to_a_shard_that_this_node_leads_goes_to_its_handler() -> None:

@@ -13,7 +13,7 @@ from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Over
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
 from kvnode.routing.leader_client import LeaderClient
-from kvnode.transactions.pushes import ASK_WITHIN, AT_ONCE_PER_ANCHOR_MAX
+from kvnode.transactions.pushes import AT_ONCE_PER_ANCHOR_MAX, REQUEST_TIMEOUT
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
@@ -431,7 +431,7 @@ async def test_backlog_of_a_shard_that_has_moved_away_is_dropped(harness: TwoPha
     await abandon_many(harness)
     harness.driver.forget(1)
     del harness.replicas[1]
-    await asyncio.sleep(2 * ASK_WITHIN)
+    await asyncio.sleep(2 * REQUEST_TIMEOUT)
     assert not harness.loop.unhandled  # type: ignore[attr-defined]
     assert not any(harness.two_phase.pushes._backlog.values())
 

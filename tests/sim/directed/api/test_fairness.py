@@ -174,7 +174,7 @@ async def test_forwards_queue_for_a_peer_and_a_user_with_few_skips_the_queue(
     batch = stub.Batch(kv_pb2.BatchRequest(operations=40 * [{"put": {"key": KEY}}]), timeout=20)
     await asyncio.sleep(0.2)
     assert await outcome(stub.Put(PUT, metadata=modest.metadata, timeout=1)) == "OK"
-    with pytest.raises(grpc.RpcError, match="queue of forwards to n1; nothing was stored"):
+    with pytest.raises(grpc.RpcError, match="queue of requests to forward to n1; nothing was stored"):
         await stub.Put(PUT, timeout=1)
     local.locks.give_back(local.replicas[0], holder)
     assert reasons(await batch) == {"OK": 40}

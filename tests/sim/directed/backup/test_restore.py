@@ -233,7 +233,7 @@ def test_restored_node_that_reaches_nobody_takes_no_eventual_write() -> None:
     async def after(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(3)
         assert (await cluster.stub("n1").Get(kv_pb2.GetRequest(key=b"key/0"), timeout=5)).value == b"saved"
-        with pytest.raises(grpc.RpcError, match="when all copies are there"):
+        with pytest.raises(grpc.RpcError, match="when all replicas are in place"):
             await cluster.stub("n1").Put(
                 kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=5
             )

@@ -30,7 +30,7 @@ async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemo
     for is_refused, error in ((True, NoLeader), (False, OutcomeUnknown)):
         cluster.cut_off_is_dead = is_refused
         with pytest.raises(
-            error, match=r"n[23], n[23] do not answer.*Start them.*stop n1.*kvnode force-new-cluster"
+            error, match=r"unreachable nodes n[23], n[23].*Start them.*stop n1.*kvnode force-new-cluster"
         ):
             await cluster_service(cluster.nodes["n1"]).members.change(FINISH)
 

@@ -37,7 +37,7 @@ async def test_replica_that_comes_back_gives_no_number_twice(
         holdings.give_up(0)
         await cluster.until(lambda: 0 in node.replicas or holdings.take(0, ("n1", "n2", "n3")))
         node.core.replica_set.serve_if_due(node.replicas[0])
-        with pytest.raises(Unavailable, match="has come back"):
+        with pytest.raises(Unavailable, match="has moved back"):
             await node.kv.put(put, context)
     node.replicas[0].holder.on_sequenced(node.me, 1)
     assert (first.operation_id, (await node.kv.put(put, context)).operation_id) == ("0.n3.1.1", "0.n3.1.2")

@@ -61,7 +61,7 @@ async def test_an_unreachable_node_gets_no_leadership_until_it_can_be_called(
     await cluster.until(lambda: not detector.healthy("n2"))
     assert not detector.routable("n2")
     request = cluster_pb2.TransferLeadershipRequest(shard=0, to="n2")
-    with pytest.raises(InvalidRequest, match=r"n2, which cannot be called at 127\.0\.0\.1:7402"):
+    with pytest.raises(InvalidRequest, match=r"n2, which is not reachable at 127\.0\.0\.1:7402"):
         await cluster_service(cluster.node("n1")).shards.transfer_leadership(request)
     cluster.network.set_callable("n2", True)
     await cluster.until(lambda: detector.healthy("n2"))

@@ -12,7 +12,7 @@ from kvnode.errors import OutcomeUnknown, Unavailable
 from kvnode.node import Node
 from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from kvnode.protocol.raft import leader
-from kvnode.routing.local_replicas import FATE_WAIT_MAX
+from kvnode.routing.local_replicas import OUTCOME_WAIT_MAX
 from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
@@ -218,5 +218,5 @@ async def test_write_of_a_leader_that_stops_without_a_majority_is_unknown_before
     assert len(leads(n1)) == SHARDS
     with pytest.raises(OutcomeUnknown):
         await writing
-    assert nodes.loop.time() - began == pytest.approx(FATE_WAIT_MAX, abs=0.05)
+    assert nodes.loop.time() - began == pytest.approx(OUTCOME_WAIT_MAX, abs=0.05)
     nodes.cut_off.clear()
