@@ -97,7 +97,8 @@ def build(python: Path, target: Path, backend: Sequence[str] = (), compiled: boo
 
 def version() -> str:
     """Return the version that both distributions share."""
-    return str(_pyproject("kvnode-client")["project"]["version"])
+    source = (ROOT / "client/kvclient/__init__.py").read_text(encoding="utf-8")
+    return re.findall(r'^__version__ = "(.+)"$', source, re.MULTILINE)[0]
 
 
 def requirements(*wanted: str) -> list[str]:

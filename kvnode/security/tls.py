@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import kvwire
-from kvclient.errors import InvalidArgument
 from kvcommon.cert_chain import cluster_authorities, expiries, own_authorities, trust_path
 from kvcommon.certificates import Certificate, read_certificates
 from kvcommon.credential_expiry import Expiry, Urgency, most_urgent
@@ -21,6 +20,7 @@ from kvcommon.credentials import (
     Credentials,
     node_dns_name,
 )
+from kvcommon.errors import InvalidArgument
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 
@@ -51,16 +51,16 @@ class Tls:
         }
         try:
             own = self.credentials = Credentials.read(directory)
-            if not own.certificate:
+            if not own.cert_chain:
                 raise ValueError("is missing")
             own.check_transport(config.node.transport)
             _check_issuer_keys(own, config.node.transport)
-            self._chain = read_certificates(own.certificate)
-            self.authorities = read_certificates(own.authorities)
+            self._chain = read_certificates(own.cert_chain)
+            self.authorities = read_certificates(own.ca_certs)
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
-            context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
+            context = kvwire.ssl_server_credentials([(own.private_key, own.cert_chain)], own.ca_certs).context
             assert context is not None
             # A client with a token needs no certificate. Session resumption is disabled, because it would
             # skip the verification of the client's certificate.
@@ -147,7 +147,7 @@ class Tls:
         own = self.credentials
         to_server = ssl.MemoryBIO()
         to_client = ssl.MemoryBIO()
-        client_context = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
+        client_context = kvwire.ssl_channel_credentials(own.ca_certs, own.private_key, own.cert_chain).context
         sides = (
             client_context.wrap_bio(to_client, to_server, server_hostname=server_name),
             self.context.wrap_bio(to_server, to_client, server_side=True),
@@ -177,7 +177,7 @@ class Tls:
 
 
 def _check_issuer_keys(own: Credentials, transport: str) -> None:
-    for key_type in issuer_key_types(own.certificate, own.authorities):
+    for key_type in issuer_key_types(own.cert_chain, own.ca_certs):
         if re.fullmatch(r"RSA.*-\d+", key_type):
             raise ValueError(
                 f"was issued by a CA with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more"

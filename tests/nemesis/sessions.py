@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 import kvclient
 from kvapi.v1 import kv_pb2
-from kvclient import OperationState
+from kvclient import WriteState
 from tests.sim.history import Outcome
 
 from .eventual import await_write_statuses, query_write_status, write_statuses
@@ -169,7 +169,7 @@ def _may_be_missed(read: Op, write: Op, status: Op | None, *, is_clock_wrong: bo
     if status is None:
         # A write that was seen but never acknowledged has no operation id, so its status is unknown.
         return write.outcome is not Outcome.OK
-    if status.more["state"] in (str(OperationState.SUPERSEDED), str(OperationState.SETTLED)):
+    if status.more["state"] in (str(WriteState.SUPERSEDED), str(WriteState.SETTLED)):
         return True
     if not read.found:
         return False  # The write was applied, and this workload never deletes.

@@ -33,8 +33,8 @@ from kvclient import (
     parse_uri,
 )
 from kvclient import types as sdk
-from kvclient._auth_channel import authenticated
 from kvclient._backend import async_ as backend
+from kvcommon.auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 
@@ -123,7 +123,7 @@ class SdkClient(Client):
         addresses = [members[name] for name in self.world.founders]
         endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
         return AsyncClient(
-            parse_uri(f"kv://{','.join(endpoints)}?pipeline={rng.choice((1, 2, 2, 8))}"), None, rng
+            parse_uri(f"kv://{','.join(endpoints)}?max_inflight={rng.choice((1, 2, 2, 8))}"), None, rng
         )
 
     async def reconnect(self, given: Sequence[str] = ()) -> None:
@@ -234,7 +234,7 @@ class SdkClient(Client):
         session = self.session(request.session)
         txn = session.txn().if_(*map(_compare, request.compare))
         txn.then(*map(_operation, request.then)).else_(*map(_operation, request.otherwise))
-        result = await txn.run(timeout=timeout)
+        result = await txn.commit(timeout=timeout)
         response = kv_pb2.TxnResponse(succeeded=result.succeeded, transaction_id=result.transaction_id)
         operations = request.then if result.succeeded else request.otherwise
         for operation, one in zip(operations, result.results, strict=True):
@@ -288,7 +288,15 @@ def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.Dele
 def _result(operation: kv_pb2.BatchOperation, result: Any) -> kv_pb2.BatchResult:
     kind = operation.WhichOneof("operation")
     if kind == "get":
-        nobody = sdk.Served("", sdk.Role.UNSPECIFIED, None, 0, 0, 0, None)
+        nobody = sdk.Served(
+            node="",
+            role=sdk.ReplicaRole.UNSPECIFIED,
+            consistency=None,
+            shard=0,
+            revision=0,
+            hlc=0,
+            staleness=None,
+        )
         return kv_pb2.BatchResult(get=get_response(result, nobody if result is None else result.served))
     if kind == "put":
         return kv_pb2.BatchResult(put=put_response(result))

@@ -108,9 +108,15 @@ def test_newer_data_format_is_a_problem_and_stops_the_check(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("identity", "message"),
     [
-        (Identity("play", "n1", "uid", 1, 8), "is of cluster play, the configuration says orders"),
-        (Identity("orders", "n2", "uid", 1, 8), "is of node n2, the configuration says n1"),
-        (Identity("orders", "n1", "uid", 1, 16), "is of number of shards 16, the configuration says 8"),
+        (
+            Identity("play", "n1", "uid", 1, 8),
+            "was created with cluster play, but the configuration says orders",
+        ),
+        (Identity("orders", "n2", "uid", 1, 8), "was created with node n2, but the configuration says n1"),
+        (
+            Identity("orders", "n1", "uid", 1, 16),
+            "was created with shard count 16, but the configuration says 8",
+        ),
     ],
 )
 def test_data_dir_with_another_identity_is_a_problem(
@@ -177,7 +183,7 @@ def test_gap_between_store_and_wal_is_a_problem(tmp_path: Path) -> None:
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert severities(found) == [*ALL_OK[:3], ("store", Severity.PROBLEM)]
     assert found[3].found.endswith(
-        "the store ends at index 0, the log begins at 11: entries between are missing"
+        "the store ends at index 0, but the log begins at 11, so the entries between are missing"
     )
     assert found[3].advice.startswith("Restore the whole data directory")
     store = LmdbStore(tmp_path / "store", 1024**3)

@@ -7,7 +7,7 @@ import pytest
 
 from kvclient import errors
 from kvclient._discovery import STAGGER_S, SeedDiscovery
-from kvclient._status import CONNECT_FAILED
+from kvcommon.status import CONNECT_FAILED
 
 
 def refused() -> errors.Unavailable:
@@ -51,7 +51,7 @@ def test_failure_names_every_address_and_keeps_the_reason_that_all_have() -> Non
     search.on_failure("a", refused(), 0.0)
     assert (search.failure().reason, search.failure().message) == (
         "UNAVAILABLE",
-        "no node answers; a: connection refused; b",
+        "no node responds; a: connection refused; b",
     )
     search.on_failure("b", refused(), 0.0)
     assert search.failure().reason == CONNECT_FAILED
@@ -62,5 +62,5 @@ def test_failure_that_will_not_change_ends_the_search() -> None:
     """What is no kvnode will not become one."""
     search = SeedDiscovery(("a", "b"), 2.0)
     search.on_failure("a", errors.Unsupported("no such method", code=grpc.StatusCode.UNIMPLEMENTED), 0.0)
-    assert isinstance(search.refusal, errors.Unsupported)
+    assert isinstance(search.permanent_error, errors.Unsupported)
     assert isinstance(search.failure(), errors.Unsupported)
