@@ -1,4 +1,4 @@
-"""Dialogues of one shard's replicas: a pure cluster that says what happens. See `script.py`."""
+"""Golden script environment for the replicas of one shard. See `script.py` for the format."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from kvnode.protocol.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
 from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
-from tests.golden.notation import chosen, held_write
+from tests.golden.notation import format_write, select_messages
 from tests.support.pure_cluster import Message, PureCluster, PureNode
 
 
 class ScriptCluster(PureCluster):
-    """A cluster that says what happens."""
+    """A cluster of pure replicas that prints every event. Its `do_*` methods are the script commands."""
 
     def __init__(self, nodes: int, **options: Any) -> None:
         self.output: list[str] = []
         self.quiet = False
         self.cut_links: dict[tuple[str, str], None] = {}
-        self._shown: dict[str, dict[str, object]] = {}
+        self._printed_state: dict[str, dict[str, object]] = {}
         super().__init__(nodes, **options)
 
     @classmethod
     def begin(cls, nodes: str, *options: str) -> ScriptCluster:
-        """`cluster 3 append_size=1 retained=2`."""
+        """Create the cluster from a command such as `cluster 3 append_size=1 retained=2`."""
         numbers = {name: int(value) for name, value in (word.split("=") for word in options)}
         settings = RaftSettings(append_size_bytes_max=numbers.pop("append_size", 1 << 20))
         cluster = cls(int(nodes), settings=settings, **numbers)
@@ -37,26 +37,26 @@ class ScriptCluster(PureCluster):
         return cluster
 
     def say(self, line: str) -> None:
-        """A line of output."""
+        """Add a line to the output. In quiet mode, only replies to clients are added."""
         if not self.quiet or " answers " in line:
             self.output.append(line)
 
-    # ---- what happens -----------------------------------------------------------------------------------------------
+    # ---- event hooks -------------------------------------------------------------------------------------
 
     def on_sent(self, message: Message) -> None:
-        """Shows it; on a cut link it is lost."""
+        """Print the message, and drop it if its link is cut."""
         lost = (message.source, message.to) in self.cut_links
         self.say(f"  {describe(message)}" + ("  (lost)" if lost else ""))
         if lost:
             self.network.remove(message)
 
     def on_reply(self, node: PureNode, reply: Reply) -> None:
-        """Shows the outcome of a local request."""
+        """Print the outcome of a local request."""
         super().on_reply(node, reply)
         self.say(f"  {node.name} answers {reply.token}: {outcome(reply.result)}")
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
-        """Shows what changed, and what has to be written."""
+        """Print the node's state changes and the records that it must persist."""
         raft = node.replica.raft
         replica = node.replica
         now: dict[str, object] = {
@@ -71,13 +71,13 @@ class ScriptCluster(PureCluster):
             "held": replica.holder.size,
             "offset": raft.log.offset,
         }
-        before = self._shown.get(node.name, {})
+        before = self._printed_state.get(node.name, {})
         changed = [
             f"{name} {value if value != '' else 'none'}"
             for name, value in now.items()
             if value != before.get(name)
         ]
-        self._shown[node.name] = now
+        self._printed_state[node.name] = now
         if changed and before:
             self.say(f"  {node.name}: {', '.join(changed)}")
         if ready.durable is not None:
@@ -85,65 +85,65 @@ class ScriptCluster(PureCluster):
             if ready.hard_state:
                 parts.append(f"term {ready.hard_state.term} vote {ready.hard_state.vote or 'none'}")
             parts.extend(f"entry {entry.index}/{entry.term} {command(entry.data)}" for entry in ready.entries)
-            parts.extend(held_write(decode_write(data)) for data in ready.eventual)
+            parts.extend(format_write(decode_write(data)) for data in ready.eventual)
             self.say(f"  {node.name} writes {'; '.join(parts)}")
 
-    # ---- commands ---------------------------------------------------------------------------------------------------
+    # ---- commands ----------------------------------------------------------------------------------------
 
     def do_campaign(self, name: str) -> None:
-        """The node's election time-out passes."""
+        """Expire the node's election timeout."""
         self.campaign(name)
 
     def do_time(self, milliseconds: str) -> None:
-        """So much time passes, and every node is told."""
+        """Advance the clock and tick every node."""
         self.time += int(milliseconds.removesuffix("ms")) / 1000
         for name in self.names:
             self.tick(name)
 
     def do_sleep(self, milliseconds: str) -> None:
-        """So much time passes, and no node notices yet."""
+        """Advance the clock without ticking any node."""
         self.time += int(milliseconds.removesuffix("ms")) / 1000
 
     def do_durable(self, name: str, writes: str = "") -> None:
-        """The node's disk has the first so many writes, or all."""
-        for one in self.names if name == "all" else [name]:
-            if self.nodes[one].up:
-                self.durable(one, int(writes) if writes else None)
+        """Complete the first `writes` pending disk writes of the node, or all of them."""
+        for node_name in self.names if name == "all" else [name]:
+            if self.nodes[node_name].up:
+                self.durable(node_name, int(writes) if writes else None)
 
     def do_deliver(self, *words: str) -> None:
-        """The chosen messages arrive, in order."""
-        for message in chosen(self.network, words):
+        """Deliver the selected messages in order."""
+        for message in select_messages(self.network, words):
             self.deliver(message)
 
     def do_repeat(self, *words: str) -> None:
-        """The chosen messages arrive, and will arrive once more."""
-        for message in chosen(self.network, words):
+        """Deliver the selected messages and keep them in the network as duplicates."""
+        for message in select_messages(self.network, words):
             self.deliver(message, keep=True)
 
     def do_drop(self, *words: str) -> None:
-        """The chosen messages are lost; who waits for an answer learns that in time."""
-        for message in chosen(self.network, words):
+        """Drop the selected messages. A sender that awaits a response sees the request fail."""
+        for message in select_messages(self.network, words):
             self.drop(message)
 
     def do_cut(self, *links: str) -> None:
-        """What is sent on the links "1->2" is lost from now on."""
+        """Drop all future messages on the given links, such as "1->2"."""
         for link in links:
             source, to = link.split("->")
             self.cut_links[source, to] = None
 
     def do_heal(self) -> None:
-        """Every link works."""
+        """Restore all links."""
         self.cut_links.clear()
 
     def do_settle(self) -> None:
-        """Everything is delivered and written until nothing happens; only answers and the end are shown."""
+        """Run the cluster until it is idle. Print only the replies to clients and the final state."""
         self.quiet = True
         self.settle()
         self.quiet = False
         self.do_show("all")
 
     def do_propose(self, name: str, token: str, *words: str) -> None:
-        """A strong write, as `put a=1`, `delete a`, `cas a=1 if 3`."""
+        """Propose a strong write: `put a=1`, `delete a` or `cas a=1 if 3`."""
         key, _, value = words[1].partition("=")
         if words[0] == "delete":
             proposal = replication_pb2.Command(delete=replication_pb2.DeleteCommand(key=key.encode()))
@@ -155,59 +155,59 @@ class ScriptCluster(PureCluster):
         self.propose(name, proposal, token)
 
     def do_read(self, name: str, token: str) -> None:
-        """A strong read asks a leader for its index."""
+        """Start a ReadIndex request on the node."""
         self.read(name, token)
 
     def do_eventual(self, name: str, token: str, what: str, pair: str) -> None:
-        """An eventual write, as `put a=1` or `delete a`."""
+        """Submit an eventual write: `put a=1` or `delete a`."""
         key, _, value = pair.partition("=")
         self.accept(name, key.encode(), value.encode() if what == "put" else None, token)
 
     def do_spread(self, name: str) -> None:
-        """The node passes eventual writes on."""
+        """Make the node replicate its pending eventual writes."""
         self.spread(name)
 
     def do_beat(self, name: str) -> None:
-        """The node starts a round of heartbeats."""
+        """Make the node send a round of heartbeats."""
         self.beat(name)
 
     def do_failed(self, name: str, peer: str) -> None:
-        """The node's failure detector says that the peer has failed."""
+        """Notify the node that its failure detector considers the peer failed."""
         node = self.nodes[name]
         node.replica.raft.on_node_failed(peer, self.now(name))
         self.drain(node)
 
     def do_stall(self, name: str) -> None:
-        """The node's disk hangs."""
+        """Notify the node that its disk has stalled."""
         node = self.nodes[name]
         node.replica.raft.on_disk_stalled(True, self.now(name))
         self.drain(node)
 
     def do_transfer(self, name: str, to: str) -> None:
-        """The leader hands over."""
+        """Start a leadership transfer."""
         self.say(f"  {'started' if self.hand_over(name, to) else 'refused'}")
 
     def do_flush(self, name: str) -> None:
-        """Table to store; the log is cut."""
+        """Flush the memtable to the store and compact the log."""
         self.flush(name)
         self.drain(self.nodes[name])
 
     def do_crash(self, name: str, written: str = "0") -> None:
-        """The node dies with so many of its pending writes on disk."""
+        """Crash the node after `written` of its pending writes have reached the disk."""
         self.crash(name, int(written))
 
     def do_start(self, name: str) -> None:
-        """The node starts from its disk."""
-        self._shown.pop(name, None)
+        """Start the node from its disk."""
+        self._printed_state.pop(name, None)
         self.start(name)
         self.do_show(name)
 
     def do_show(self, name: str) -> None:
-        """What a node is, and its log."""
-        for one in self.names if name == "all" else [name]:
-            node = self.nodes[one]
+        """Print the Raft state and the log of a node, or of all nodes."""
+        for node_name in self.names if name == "all" else [name]:
+            node = self.nodes[node_name]
             if not node.up:
-                self.say(f"  {one}: down")
+                self.say(f"  {node_name}: down")
                 continue
             raft = node.replica.raft
             replica = node.replica
@@ -215,12 +215,12 @@ class ScriptCluster(PureCluster):
             cut = f"({raft.log.offset}/{raft.log.offset_term}) " if raft.log.offset else ""
             held = f" holds {replica.holder.size}" if replica.holder.size else ""
             self.say(
-                f"  {one}: {raft.role.value} term {raft.term} leader {raft.leader or 'none'} "
+                f"  {node_name}: {raft.role.value} term {raft.term} leader {raft.leader or 'none'} "
                 f"commit {raft.commit} applied {replica.applied}{held}  log {cut}{log}".rstrip()
             )
 
     def do_get(self, name: str, key: str) -> None:
-        """What a node has applied for a key."""
+        """Print the node's applied version of a key."""
         version = self.nodes[name].replica.machine.version(key.encode())
         if version is None:
             self.say("  nothing is known")
@@ -230,10 +230,10 @@ class ScriptCluster(PureCluster):
             self.say(f"  {value}, revision {version.revision}, {by}")
 
     def do_fate(self, name: str, operation: str) -> None:
-        """What became of the eventual write NODE.LIFE.SEQUENCE."""
-        node, life, sequence = operation.split(".")
+        """Print the status of the eventual write NODE.INCARNATION.SEQUENCE."""
+        node, incarnation, sequence = operation.split(".")
         replica = self.nodes[name].replica
-        origin = Origin(node, int(life))
+        origin = Origin(node, int(incarnation))
         lost = replica.machine.superseded.get((origin, int(sequence)))
         if lost is not None:
             reason = kv_pb2.SupersededReason.Name(lost.outcome.reason).removeprefix("SUPERSEDED_REASON_")
@@ -245,7 +245,7 @@ class ScriptCluster(PureCluster):
 
 
 def describe(message: Message) -> str:
-    """A message as a line."""
+    """Format a message as one line of output."""
     body: Any = message.body
     kind = message.kind
     text = ""
@@ -258,7 +258,8 @@ def describe(message: Message) -> str:
         text = f"term {body.term}"
     elif kind == "append?":
         entries = " ".join(f"{body.previous_index + 1 + i}/{e.term}" for i, e in enumerate(body.entries))
-        text = f"term {body.term} after {body.previous_index}/{body.previous_term} commit {body.commit} [{entries}]"
+        text = f"term {body.term} after {body.previous_index}/{body.previous_term} "
+        text += f"commit {body.commit} [{entries}]"
     elif kind == "append!":
         if body.success:
             text = f"term {body.term} matches to {body.index}"
@@ -278,7 +279,7 @@ def describe(message: Message) -> str:
             f" term {ack.term} {'follows' if ack.accepted else 'does not follow'}" if ack else ""
         )
     elif kind == "eventual?":
-        writes = ", ".join(held_write(write_of(write)) for write in body.writes)
+        writes = ", ".join(format_write(write_of(write)) for write in body.writes)
         text = f"of {body.node}.{body.incarnation}, placed to {body.sequenced}: [{writes}]"
     elif kind == "eventual!":
         text = f"of {body.node}.{body.incarnation}: holds to {body.held}"
@@ -290,7 +291,7 @@ def describe(message: Message) -> str:
 
 
 def command(data: bytes) -> str:
-    """An entry's command in words."""
+    """Format the command of a log entry."""
     parsed = replication_pb2.Command.FromString(data)
     operation = parsed.WhichOneof("operation")
     if operation == "put":
@@ -298,14 +299,16 @@ def command(data: bytes) -> str:
     if operation == "delete":
         return f"delete {parsed.delete.key.decode()}"
     if operation == "sequence":
-        return "sequence [" + ", ".join(held_write(write_of(write)) for write in parsed.sequence.writes) + "]"
+        return (
+            "sequence [" + ", ".join(format_write(write_of(write)) for write in parsed.sequence.writes) + "]"
+        )
     if operation == "collect":
         return f"collect up to {parsed.collect.horizon}"
     return "term start"
 
 
 def outcome(result: object) -> str:
-    """What a caller gets."""
+    """Format the result of a client request."""
     if isinstance(result, WriteResult):
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):

@@ -1,4 +1,8 @@
-"""Dialogues of whole nodes with their callers, in virtual time: `nodes 3 shards=2`. Watches are shown as the wire has them."""
+"""Golden script environment for complete nodes and their clients, in virtual time.
+
+A script selects it with a command such as `nodes 3 shards=2`. Watch responses are printed as they appear on
+the wire.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +18,15 @@ from tests.sim.cluster import simulated_cluster
 from tests.sim.loop import Group
 
 SETTLE_S = 0.1
-"""Passes behind each command."""
+"""The virtual time that passes after each command."""
 
 
-def _word(enum: Any, number: int) -> str:
+def _enum_name(enum: Any, number: int) -> str:
     return str(enum.Name(number)).split("_", 2)[2].lower()
 
 
 def _options(words: tuple[str, ...]) -> dict[str, Any]:
-    """`a=1 b=x c` as numbers, texts and True."""
+    """Parse words such as `a=1 b=x c` into ints, strings and True."""
     pairs = (word.partition("=") for word in words)
     return {
         name: True if not equals else int(value) if value.isdigit() else value
@@ -31,7 +35,7 @@ def _options(words: tuple[str, ...]) -> dict[str, Any]:
 
 
 class ScriptNodes(ExitStack):
-    """The stage; commands are its methods `do_…`."""
+    """A simulated cluster whose `do_*` methods are the script commands."""
 
     def __init__(self, nodes: str, *words: str) -> None:
         super().__init__()
@@ -53,57 +57,57 @@ class ScriptNodes(ExitStack):
         loop.run_until_complete(asyncio.sleep(SETTLE_S))
         return result
 
-    # ---- the cluster ------------------------------------------------------------------------------------------------
+    # ---- cluster -----------------------------------------------------------------------------------------
 
     def do_wait(self, seconds: str) -> None:
-        """Time passes."""
+        """Advance virtual time."""
         self._run(asyncio.sleep(float(seconds) - SETTLE_S))
 
     def do_kill(self, name: str) -> None:
-        """kill -9, of a node or a holder."""
+        """Kill a node or a lock client, as SIGKILL would."""
         (self._cluster.nodes.get(name) or self._holders[name][0]).kill()
 
     def do_pause(self, name: str) -> None:
-        """SIGSTOP."""
+        """Pause a node or a lock client, as SIGSTOP would."""
         self._group(name).pause()
 
     def do_resume(self, name: str) -> None:
-        """SIGCONT."""
+        """Resume a node or a lock client, as SIGCONT would."""
         self._group(name).resume()
 
     def _group(self, name: str) -> Any:
         return self._holders[name][0] if name in self._holders else self._cluster.nodes[name].group
 
     def do_start(self, name: str) -> None:
-        """A node comes back."""
+        """Restart a node."""
         self._cluster.outside(0.0, self._cluster.nodes[name].start)
 
     def _say(self, text: str) -> None:
         self.output.append(f"{self._cluster.loop.now - self._began:4.1f} s  {text}")
 
     def do_cut(self, name: str) -> None:
-        """A node hears no other."""
+        """Partition a node from all other nodes."""
         self._cluster.cut_off(name)
 
     def do_heal(self) -> None:
-        """All hear each other."""
+        """Heal all partitions."""
         self._cluster.network.heal()
 
     def do_flush(self, name: str) -> None:
-        """A node flushes, and cuts its log."""
+        """Flush a node's memtables and compact its log."""
         self._run(self._cluster.node(name).storage.flusher.flush())
 
     def do_forget(self, name: str) -> None:
-        """A node has no room for its history of events."""
+        """Evict all events from a node's event buffers."""
         for replica in self._cluster.node(name).replicas.values():
             replica.machine.events.forget(1 << 60, replica.applied)
 
-    # ---- writes -----------------------------------------------------------------------------------------------------
+    # ---- writes ------------------------------------------------------------------------------------------
 
     def do_put(self, key: str, value: str, *words: str) -> None:
-        """With the SDK's options."""
+        """Put a key through the SDK. The remaining words are keyword arguments of `put`."""
         options = {
-            name: self._leases[one] if name == "lease" else one for name, one in _options(words).items()
+            name: self._leases[item] if name == "lease" else item for name, item in _options(words).items()
         }
         try:
             self._run(self._kv.put(key, value, **options))
@@ -111,7 +115,7 @@ class ScriptNodes(ExitStack):
             self._say(f"put {key}: {error.reason}")
 
     def do_get(self, key: str) -> None:
-        """With what is left of its time, and who leads."""
+        """Read a key, and print its remaining TTL and the node that served the read."""
         found = self._run(self._kv.get_result(key))
         what = (
             "is gone"
@@ -123,19 +127,19 @@ class ScriptNodes(ExitStack):
         self._say(f"{key} {what}, says {found.served.node}")
 
     def do_delete(self, key: str) -> None:
-        """Strongly."""
+        """Delete a key with strong consistency."""
         self._run(self._kv.delete(key))
 
     def do_txn(self, *writes: str) -> None:
-        """`key=value` is a put, `key` a deletion."""
+        """Run a transaction in which `key=value` is a put and `key` is a delete."""
         self._run(
             self._kv.txn()
-            .then(*(Put(*one.split("=")) if "=" in one else Delete(one) for one in writes))
+            .then(*(Put(*item.split("=")) if "=" in item else Delete(item) for item in writes))
             .run()
         )
 
     def do_accept(self, name: str, key: str, value: str) -> None:
-        """An eventual put, at that node."""
+        """Send an eventual put to the given node."""
 
         async def put() -> None:
             request = kv_pb2.PutRequest(
@@ -145,15 +149,15 @@ class ScriptNodes(ExitStack):
 
         self._run(put())
 
-    # ---- leases and locks -------------------------------------------------------------------------------------------
+    # ---- leases and locks --------------------------------------------------------------------------------
 
     def do_grant_lease(self, lease: str, seconds: str) -> None:
-        """At n1; nobody renews it by itself."""
+        """Grant a lease through n1. The lease is not renewed automatically."""
         request = kv_pb2.GrantRequest(key=b"any", ttl_ms=int(seconds) * 1000)
         self._leases[lease] = self._run(asyncio.wait_for(self._cluster.stub("n1").Grant(request), 5)).lease
 
     def do_renew(self, lease: str, name: str = "n1") -> None:
-        """At that node; the answer is shown when it comes."""
+        """Send a lease renewal to the given node, and print the response when it arrives."""
 
         async def renew() -> None:
             response = await self._cluster.stub(name).Renew(kv_pb2.RenewRequest(leases=[self._leases[lease]]))
@@ -162,44 +166,43 @@ class ScriptNodes(ExitStack):
         self._cluster.loop.create_task(renew())
         self._run(asyncio.sleep(0))
 
-    def do_lock(self, who: str, *words: str) -> None:
-        """A process of that name wants the lock, with the SDK's options, and keeps it until `release`."""
-        group, release = self._holders[who] = self._cluster.loop.group(who), asyncio.Event()
+    def do_lock(self, client: str, *words: str) -> None:
+        """Start a client process that acquires the lock with the given SDK options, until `release`."""
+        group, release = self._holders[client] = self._cluster.loop.group(client), asyncio.Event()
 
         async def hold() -> None:
             try:
-                async with (await self._cluster.client(who)).lock(
-                    "job", ttl=5, value=who, **_options(words)
-                ) as self._locks[who]:
-                    self._say(f"{who} holds, token {self._locks[who].token}")
+                async with (await self._cluster.client(client)).lock(
+                    "job", ttl=5, value=client, **_options(words)
+                ) as self._locks[client]:
+                    self._say(f"{client} holds, token {self._locks[client].token}")
                     await release.wait()
             except KvError as error:
-                self._say(f"{who}: {error.message}")
+                self._say(f"{client}: {error.message}")
 
         group.create_task(hold())
         self._run(asyncio.sleep(0))
 
-    def do_release(self, who: str) -> None:
-        """It leaves its block."""
-        self._holders[who][1].set()
+    def do_release(self, client: str) -> None:
+        """Make the client release the lock."""
+        self._holders[client][1].set()
         self._run(asyncio.sleep(0))
 
-    def do_fenced(self, who: str) -> None:
-        """A transaction arrives that this holder has sent, whenever."""
-        result = self._run(self._kv.txn().if_(self._locks[who].held()).then(Put("result", who)).run())
-        self._say(f"the write of {who} {'takes effect' if result else 'is refused'}")
+    def do_fenced(self, client: str) -> None:
+        """Run a transaction that is guarded by this client's lock, as if its request had been delayed."""
+        result = self._run(self._kv.txn().if_(self._locks[client].held()).then(Put("result", client)).run())
+        self._say(f"the write of {client} {'takes effect' if result else 'is refused'}")
 
     def do_line(self) -> None:
-        """Who stands in it, and how many events all nodes have sent so far."""
+        """Print the lock's queue and the number of watch events that all nodes have sent."""
         line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
-        self._say(
-            f"line: {line}; woken so far: {sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)}"
-        )
+        woken = sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)
+        self._say(f"line: {line}; woken so far: {woken}")
 
-    # ---- watches ----------------------------------------------------------------------------------------------------
+    # ---- watches -----------------------------------------------------------------------------------------
 
     def do_watch(self, watch: str, name: str, *words: str) -> None:
-        """At a node, with fields of `WatchRequest`; behind the tokens of the last watch of that name."""
+        """Open a watch on a node with the given `WatchRequest` fields. A reused name resumes that watch."""
         request = kv_pb2.WatchRequest(
             **_options(words), text=True, resume=b"".join(self._tokens.get(watch, {}).values())
         )
@@ -208,11 +211,11 @@ class ScriptNodes(ExitStack):
         self._run(call.write(request))
 
     def do_grant(self, watch: str, credit: str = "") -> None:
-        """Credit for shard 0; without a number: what the last response has cost."""
+        """Grant flow control credit for shard 0. The default is the cost of the last response."""
         self._run(self._calls[watch].write(kv_pb2.WatchRequest(grant=int(credit or self._cost))))
 
     def do_stop(self, watch: str) -> None:
-        """Its caller goes away."""
+        """Cancel the watch."""
         self._calls[watch].cancel()
 
     async def _listen(self, watch: str, call: Any) -> None:
@@ -224,22 +227,22 @@ class ScriptNodes(ExitStack):
                 self.output.append(f"{watch}: ended, {response.error.reason}: {response.error.message}")
                 return
             self._tokens.setdefault(watch, {})[served.shard] = served.session
-            state = _word(kv_pb2.WatchState, response.state) + " again" * response.again
+            state = _enum_name(kv_pb2.WatchState, response.state) + " again" * response.again
             self.output.append(
                 f"{watch}: {state} of shard {served.shard} up to {served.revision}, from {served.node}"
             )
-            self.output.extend(f"  {_shown(event)}" for event in response.events)
+            self.output.extend(f"  {_format_event(event)}" for event in response.events)
 
 
-def _shown(event: kv_pb2.WatchEvent) -> str:
+def _format_event(event: kv_pb2.WatchEvent) -> str:
     item = event.item
     words = [
         "tentative" if item.tentative else f"{event.place}.{event.ordinal}" if event.ordinal else "",
-        _word(kv_pb2.EventKind, event.kind),
+        _enum_name(kv_pb2.EventKind, event.kind),
         item.key_text + (f"={item.value_text}" if item.value else ""),
         f"revision {item.revision}" if item.revision not in (0, event.place) else "",
         f"was {event.previous.value_text}" if event.HasField("previous") else "",
-        f"({_word(kv_pb2.EventCause, event.cause)})" if event.cause > kv_pb2.EVENT_CAUSE_WRITE else "",
+        f"({_enum_name(kv_pb2.EventCause, event.cause)})" if event.cause > kv_pb2.EVENT_CAUSE_WRITE else "",
         event.operation_id,
         "and more" * event.more,
     ]

@@ -1,4 +1,4 @@
-"""Words that all dialogues share: which messages are meant, and how an eventual write is called."""
+"""Notation shared by the golden script environments: message selectors and eventual writes."""
 
 from __future__ import annotations
 
@@ -9,36 +9,36 @@ from kvnode.protocol.eventual.write import Write
 
 
 class Sent(Protocol):
-    """A message on its way."""
+    """A message in flight."""
 
     source: str
     to: str
     kind: str
 
 
-Some = TypeVar("Some", bound=Sent)
+MessageT = TypeVar("Some", bound=Sent)
 
 
-def chosen(network: Iterable[Some], words: Sequence[str]) -> list[Some]:
-    """Messages of "1->2", "1->*" or "all", maybe of one kind only."""
+def select_messages(network: Iterable[MessageT], words: Sequence[str]) -> list[MessageT]:
+    """Return the messages that match selectors such as "1->2", "1->*" or "all", and optional kinds."""
     links = [word for word in words if "->" in word]
     kinds = [word for word in words if "->" not in word and word != "all"]
     return [
         message
         for message in network
-        if (not links or any(fits(link, message) for link in links))
+        if (not links or any(is_on_link(link, message) for link in links))
         and (not kinds or any(message.kind.startswith(kind) for kind in kinds))
     ]
 
 
-def fits(link: str, message: Sent) -> bool:
-    """Whether a message is on the link "1->2", "*->2" or "1->*"."""
+def is_on_link(link: str, message: Sent) -> bool:
+    """Return True if the message is on a link such as "1->2", "*->2" or "1->*"."""
     source, to = link.split("->")
     return source in ("*", message.source) and to in ("*", message.to)
 
 
-def held_write(write: Write) -> str:
-    """An eventual write in words."""
+def format_write(write: Write) -> str:
+    """Format an eventual write."""
     what = (
         f"delete {write.key.decode()}"
         if write.change is None

@@ -1,9 +1,10 @@
-"""Shards without a runtime: state machines behind logs of one replica each, and a network that does what the test says.
+"""Single-replica shards without a runtime, on a network that the test controls, for two-phase commit tests.
 
-Does for `shard/transaction_requests` what `transactions/participants` and `concurrency/lock_wait_queue` do, without their waiting; who
-asks is in `pure_askers.py`. What a shard applies is committed: replication has scripts of its own.
+This module drives `shard/transaction_requests` synchronously, in place of `transactions/participants` and
+`concurrency/lock_wait_queue`. The coordinators and pushers are in `txn_drivers.py`. Every entry commits
+immediately, because replication has its own scripts.
 
-Every shard has a twin that applies the same entries and never restarts: both must say the same for ever.
+Each shard has a twin that applies the same entries and never restarts. The two must always agree.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from kvnode.shard.transaction_table import Locked, TransactionTable
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, Shard, Txn
-from tests.golden.txn_drivers import Asker, ForgetCommand, PureAttempt, PurePush
+from tests.golden.txn_drivers import ForgetCommand, PureAttempt, PurePush, Requester
 
 WALL_MS = 1_000_000
 Command = replication_pb2.Command
@@ -46,53 +47,51 @@ KINDS = {
 
 @dataclass
 class LastDigit:
-    """In place of a `ShardMap`: key "b1" is in shard 1."""
+    """A replacement for `ShardMap` that uses a key's last digit as its shard: "b1" is in shard 1."""
 
     shards: int
 
     def shard_of(self, key: bytes) -> Shard:
-        """What the key ends with."""
         return int(key[-1:])
 
 
 @dataclass(slots=True)
 class Message:
-    """On its way. `answer`: None in a question; a `KvnodeError` in a refusal."""
+    """A message in flight. `answer` is None in a request and a `KvnodeError` in a rejection."""
 
     number: int
     source: str
     to: str
     kind: str
-    asker: Asker
+    requester: Requester
     ask: ShardRequest
     answer: Any = None
 
     @property
     def request(self) -> Any:
-        """What is, or was, asked."""
+        """The request that this message carries or responds to."""
         return self.ask.request
 
 
 @dataclass(slots=True)
 class PureShard:
-    """One shard's log, its store, and while its leader lives the state machine and who waits for locks."""
+    """One shard's durable log and store, and its leader's volatile state machine and lock wait queue."""
 
     number: Shard
     store: MemoryStore = field(default_factory=MemoryStore)
     log: list[Entry] = field(default_factory=list)
     queue: list[tuple[Txn, int, Message]] = field(default_factory=list)
-    """PREPAREs that wait for locks, the oldest transaction first."""
+    """PREPARE requests that wait for locks, oldest transaction first."""
     machine: StateMachine = field(init=False)
     twin: StateMachine = field(init=False)
     table: Table = field(init=False)
 
     def __post_init__(self) -> None:
-        """Empty."""
         self.twin = StateMachine(Table(self.number, MemoryStore()))
         self.restart()
 
     def apply(self, command: Command) -> ApplyResult:
-        """One more entry."""
+        """Append and apply one entry, and check that the twin agrees."""
         entry = Entry(len(self.log) + 1, 1, replication_pb2.ENTRY_KIND_COMMAND, command.SerializeToString())
         self.log.append(entry)
         result = self.machine.apply(entry)
@@ -101,18 +100,18 @@ class PureShard:
             f"entry {entry.index}: {result} after a restart, {same} without"
         )
         assert self.machine.state_hash == self.twin.state_hash, (
-            f"entry {entry.index}: another state after a restart"
+            f"entry {entry.index}: the state hash differs after a restart"
         )
         return result
 
     def flush(self) -> None:
-        """The table goes to the store."""
+        """Flush the memtable to the store."""
         self.machine.before_freeze()
         self.store.commit({self.number: list(self.table.freeze().items())})
         self.table.thaw(flushed=True)
 
     def restart(self) -> int:
-        """The leader dies; what it had flushed is loaded, the rest of the log applied again. Answers how many entries."""
+        """Reload the flushed state and replay the rest of the log. Return the number of entries replayed."""
         self.queue.clear()
         self.table = Table(self.number, self.store)
         self.machine = StateMachine(self.table)
@@ -123,16 +122,16 @@ class PureShard:
         return len(rest)
 
     def check(self) -> None:
-        """All rows are those of the twin, also the ones that are written when the table is frozen."""
+        """Check that all rows equal the twin's, including those written only when the memtable is frozen."""
         rows = []
         for machine in (self.machine, self.twin):
             machine.before_freeze()
             rows.append(list(machine.table.scan(b"", None)))
-        assert rows[0] == rows[1], f"shard {self.number}: other rows after a restart"
+        assert rows[0] == rows[1], f"shard {self.number}: the rows differ after a restart"
 
 
 def comparable(result: object) -> object:
-    """The same for results that mean the same."""
+    """Normalize a result so that equivalent results compare equal."""
     if isinstance(result, KvnodeError):
         return type(result), result.message, result.metadata
     if isinstance(result, Locked):
@@ -143,7 +142,7 @@ def comparable(result: object) -> object:
 
 
 class PureShards:
-    """Shards 0, 1, …, and a network. Subclasses watch `on_…`."""
+    """A set of shards, numbered from 0, and their network. Subclasses override the `on_*` hooks."""
 
     def __init__(self, shards: int) -> None:
         self.map: Any = LastDigit(shards)
@@ -154,57 +153,60 @@ class PureShards:
         self._start_above: Hlc = 0
         self._number = 0
 
-    # ---- watched by subclasses --------------------------------------------------------------------------------------
+    # ---- hooks for subclasses ----------------------------------------------------------------------------
 
     def on_sent(self, message: Message) -> None:
-        """A message left."""
+        """Observe a message that was sent."""
 
     def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
-        """A shard applied an entry."""
+        """Observe an entry that a shard applied."""
 
     def on_waits(self, shard: PureShard, txn: Txn, holders: tuple[Txn, ...]) -> None:
-        """A PREPARE waits for locks."""
+        """Observe a PREPARE that starts to wait for locks."""
 
-    def on_moved(self, attempt: PureAttempt) -> None:
-        """A coordinator is in another state."""
+    def on_state_change(self, attempt: PureAttempt) -> None:
+        """Observe a coordinator's state change."""
 
     def on_outcome(self, attempt: PureAttempt, outcome: Outcome) -> None:
-        """The client is answered, or the coordinator may try again."""
+        """Observe an attempt's outcome, which is a reply to the client or a retryable abort."""
 
-    def looks_first(self) -> bool:
-        """Whether a leader sees what the entries before do; else they are proposed, and not applied when it looks."""
+    def sees_earlier_entries(self) -> bool:
+        """Return True if a leader sees the effects of earlier entries when it evaluates a request.
+
+        False models earlier entries that are proposed but not yet applied.
+        """
         return True
 
-    # ---- what happens -----------------------------------------------------------------------------------------------
+    # ---- actions -----------------------------------------------------------------------------------------
 
     def clock(self) -> Hlc:
-        """Every node's clock: a millisecond later each time."""
+        """Read the clock that all nodes share. Each reading advances it by one millisecond."""
         self.time_ms += 1
         return (WALL_MS + self.time_ms) << 16
 
     def start_above(self, horizon: Hlc) -> None:
-        """A shard has forgotten transactions that started up to here."""
+        """Make new attempts start above a shard's horizon of evicted transactions."""
         self._start_above = max(self._start_above, horizon + 1)
 
     def coordinate(
         self, name: str, request: kv_pb2.TxnRequest, first: PureAttempt | None = None
     ) -> PureAttempt:
-        """A coordinator begins; a later attempt is as old as the first."""
+        """Start an attempt. A retry keeps the start timestamp of `first` unless that is below a horizon."""
         start = max(first.txn.start if first else self.clock(), self._start_above)
         attempt = self.attempts[name] = PureAttempt(self, name, request, start)
         attempt.begin()
         return attempt
 
     def push(self, shard: Shard, txn: Txn) -> None:
-        """Has the transaction end in this shard, where it is under way."""
+        """Push a transaction that is unresolved on this shard."""
         PurePush(self, shard, txn)
 
     def restart(self, shard: Shard) -> int:
-        """The shard's leader dies, another leads."""
+        """Replace the shard's leader, and return the number of entries replayed."""
         return self.shards[shard].restart()
 
     def apply(self, shard: PureShard, command: Command) -> ApplyResult:
-        """Proposes a command; what a transaction's end has set free goes on."""
+        """Apply a command. If it resolves a transaction, retry the requests that wait for locks."""
         command.hlc = self.clock()
         result = shard.apply(command)
         self.on_applied(shard, command, result)
@@ -215,34 +217,34 @@ class PureShards:
                 self._serve(shard, message)
         return result
 
-    # ---- the network ------------------------------------------------------------------------------------------------
+    # ---- network -----------------------------------------------------------------------------------------
 
     def _send(
-        self, source: str, to: str, kind: str, asker: Asker, ask: ShardRequest, answer: Any = None
+        self, source: str, to: str, kind: str, requester: Requester, ask: ShardRequest, answer: Any = None
     ) -> None:
         self._number += 1
-        message = Message(self._number, source, to, kind, asker, ask, answer)
+        message = Message(self._number, source, to, kind, requester, ask, answer)
         self.network.append(message)
         self.on_sent(message)
 
-    def ask(self, asker: Asker, ask: ShardRequest) -> None:
-        """A question leaves."""
-        self._send(asker.name, str(ask.shard), KINDS[type(ask.request)], asker, ask)
+    def ask(self, requester: Requester, ask: ShardRequest) -> None:
+        """Send a request to a shard."""
+        self._send(requester.name, str(ask.shard), KINDS[type(ask.request)], requester, ask)
 
     def deliver(self, message: Message, keep: bool = False) -> None:
-        """It arrives, and with `keep` once more later."""
+        """Deliver a message. With `keep`, it also stays in the network as a duplicate."""
         if not keep:
             self.drop(message)
         if message.answer is not None:
-            message.asker.on_answer(message.ask, message.answer)
+            message.requester.on_answer(message.ask, message.answer)
         else:
             self._serve(self.shards[int(message.to)], message)
 
     def drop(self, message: Message) -> None:
-        """It is lost."""
+        """Remove a message from the network."""
         self.network = [other for other in self.network if other is not message]
 
-    # ---- participants -----------------------------------------------------------------------------------------------
+    # ---- participants ------------------------------------------------------------------------------------
 
     def _serve(self, shard: PureShard, message: Message) -> None:
         request = message.request
@@ -253,7 +255,7 @@ class PureShards:
         known = shard.machine.transactions
         result = None
         seen: Any = SimpleNamespace(
-            transactions=known if self.looks_first() else TransactionTable(), sequence_suffix=b""
+            transactions=known if self.sees_earlier_entries() else TransactionTable(), sequence_suffix=b""
         )
         steps = STEPS[type(request)](request, seen)
         answer: Any
@@ -276,11 +278,16 @@ class PureShards:
         except KvnodeError as error:
             answer = error
         self._send(
-            str(shard.number), message.asker.name, message.kind[:-1] + "!", message.asker, message.ask, answer
+            str(shard.number),
+            message.requester.name,
+            message.kind[:-1] + "!",
+            message.requester,
+            message.ask,
+            answer,
         )
 
     def _wait(self, shard: PureShard, txn: Txn, message: Message, holders: tuple[Txn, ...]) -> None:
-        insort(shard.queue, (txn, message.number, message), key=lambda one: one[:2])
+        insort(shard.queue, (txn, message.number, message), key=lambda waiter: waiter[:2])
         self.on_waits(shard, txn, holders)
         for holder in wounded_by(txn, holders):
             self.push(shard.number, holder)

@@ -1,10 +1,12 @@
-"""Golden scripts: dialogues of pure protocols, command by command, each with everything that it made happen.
+"""Runner for golden scripts, in the style of the datadriven tests of etcd/raft and CockroachDB.
 
-A script is a text of blocks, as in etcd's raft and CockroachDB's datadriven tests: commands, a line `----`, the output, an
-empty line. Lines that begin with `#` are for people. The first command says whose dialogue it is, see `STAGES`; the others are
-the methods `do_…` there, their arguments words. `limit NAME VALUE` sets one of `kvnode.limits` for the rest of the script.
+A script is a sequence of blocks. Each block has commands, a line `----`, the expected output and an empty
+line. Lines that start with `#` are comments. The first command selects an environment from `ENVIRONMENTS`.
+Every other command calls that environment's `do_*` method with the remaining words as arguments. The
+exception is `limit NAME VALUE`, which sets a constant of `kvnode.limits` for the rest of the script.
 
-`python -m tests.golden.script --regenerate FILE…` writes the output anew: only for one who understands the difference.
+`python -m tests.golden.script --regenerate FILE...` rewrites the expected output. Review the diff before you
+commit it.
 """
 
 from __future__ import annotations
@@ -23,49 +25,49 @@ from tests.golden.nodes_script import ScriptNodes
 from tests.golden.two_phase_script import ScriptShards
 
 SEPARATOR = "----"
-STAGES: Mapping[str, Callable[..., Any]] = {
+ENVIRONMENTS: Mapping[str, Callable[..., Any]] = {
     "cluster": ScriptCluster.begin,
     "shards": ScriptShards.begin,
     "nodes": ScriptNodes,
 }
-"""By the command that begins a script: replicas of one shard, shards with transactions, or whole nodes."""
+"""The environments, by first command: replicas of one shard, shards with transactions, or complete nodes."""
 
 
 def run(text: str) -> str:
-    """The script with the output that its commands have now."""
-    stage: Any = None
+    """Run a script and return its text with the actual output in place of the expected output."""
+    environment: Any = None
     result: list[str] = []
-    inside = False
-    with pytest.MonkeyPatch.context() as patch, ExitStack() as stages:
+    in_output = False
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         for line in text.splitlines():
-            if inside:
-                # The old output.
+            if in_output:
+                # Skip the expected output.
                 if not line:
-                    inside = False
+                    in_output = False
                     result.append(line)
                 continue
             result.append(line)
             if line == SEPARATOR:
-                inside = True
-                if stage is not None:
-                    result.extend(stage.output)
-                    stage.output.clear()
+                in_output = True
+                if environment is not None:
+                    result.extend(environment.output)
+                    environment.output.clear()
             elif line and not line.startswith("#"):
                 name, *words = line.split()
-                if name in STAGES:
-                    stage = STAGES[name](*words)
-                    if isinstance(stage, ExitStack):
-                        stages.enter_context(stage)
+                if name in ENVIRONMENTS:
+                    environment = ENVIRONMENTS[name](*words)
+                    if isinstance(environment, ExitStack):
+                        stack.enter_context(environment)
                 elif name == "limit":
                     patch.setattr(limits, words[0], int(words[1]))
                 else:
-                    assert stage is not None, f"a script begins with one of {list(STAGES)}"
-                    getattr(stage, "do_" + name)(*words)
+                    assert environment is not None, f"a script must begin with one of {list(ENVIRONMENTS)}"
+                    getattr(environment, "do_" + name)(*words)
     return "\n".join(result) + "\n"
 
 
 def main() -> None:
-    """See the module's text."""
+    """Regenerate the expected output of the scripts named on the command line."""
     assert sys.argv[1:2] == ["--regenerate"], __doc__
     for name in sys.argv[2:]:
         path = Path(name)

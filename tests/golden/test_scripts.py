@@ -1,4 +1,4 @@
-"""Every golden script still says what it said; see `script.py`."""
+"""Runs every golden script and compares its output. See `script.py` for the format."""
 
 from __future__ import annotations
 
@@ -12,12 +12,11 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_script_replayed_says_what_it_said(path: Path) -> None:
-    """A dialogue of the protocols is the same, message by message."""
+def test_script_output_matches_golden_file(path: Path) -> None:
     text = path.read_text()
     assert run(text) == text
 
 
-def test_scripts_listed_cover_the_dialogues() -> None:
-    """The scripts are found: an empty list would pass in silence."""
+def test_scripts_are_discovered() -> None:
+    """With an empty list of scripts, the test above would pass without checking anything."""
     assert len(SCRIPTS) >= 29

@@ -1,4 +1,4 @@
-"""Random schedules of two-phase commit; see `two_phase_schedule.py` for what is checked."""
+"""Runs random schedules of two-phase commit. `two_phase_schedule.py` lists the invariants."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ SEEDS_PER_TEST = 25
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
-def test_random_transactions_with_faults_keep_every_promise(first: int) -> None:
-    """Loss, repetition, reordering, deaths, restarts. A failure names the command that shows what happened."""
+def test_random_transaction_schedules_preserve_invariants(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         try:
             Schedule(seed).run()

@@ -1,4 +1,4 @@
-"""Dialogues of two-phase commit: pure shards that say what happens. See `script.py`."""
+"""Golden script environment for two-phase commit on pure shards. See `script.py` for the format."""
 
 from __future__ import annotations
 
@@ -12,53 +12,54 @@ from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.transactions.split import split
 from kvnode.types import Txn
-from tests.golden.notation import chosen
+from tests.golden.notation import select_messages
 from tests.golden.pure_shards import Command, Message, PureShard, PureShards
 from tests.golden.txn_drivers import ForgetCommand, PureAttempt
 from tests.golden.txn_notation import (
     STATES,
+    format_apply_result,
+    format_command,
+    format_decision,
+    format_outcome,
+    format_part,
+    format_txn_outcome,
     name_of,
     request,
-    said_applied,
-    said_command,
-    said_end,
-    said_outcome,
-    said_part,
-    said_wish,
 )
 
 
 class ScriptShards(PureShards):
-    """Shards that say what happens. Keys end with the number of their shard."""
+    """Pure shards that print every event. The last digit of a key is its shard."""
 
     def __init__(self, shards: int) -> None:
         self.output: list[str] = []
         self.requests: dict[str, kv_pb2.RequestId] = {}
         super().__init__(shards)
-        self._shown = [shown(shard) for shard in self.shards]
+        self._printed_state = [shard_facts(shard) for shard in self.shards]
 
     @classmethod
     def begin(cls, shards: str) -> ScriptShards:
-        """`shards 2`."""
+        """Create the shards from a command such as `shards 2`."""
         return cls(int(shards))
 
     def say(self, line: str) -> None:
-        """A line of output."""
+        """Add a line to the output."""
         self.output.append(f"  {line}")
 
-    # ---- what happens -----------------------------------------------------------------------------------------------
+    # ---- event hooks -------------------------------------------------------------------------------------
 
     def on_sent(self, message: Message) -> None:
-        """Shows it."""
+        """Print the message."""
         self.say(describe(message))
 
     def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
-        """Shows the entry, its outcome, and what changed."""
+        """Print the entry, its result, and the changes to the shard's state."""
         self.say(
-            f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}"
+            f"{shard.number} applies {len(shard.log)}: {format_command(command)} "
+            f"-> {format_apply_result(result)}"
         )
-        before = self._shown[shard.number]
-        now = shown(shard)
+        before = self._printed_state[shard.number]
+        now = shard_facts(shard)
         changes = [f"{what} {value}" for what, value in now.items() if before.get(what) != value]
         changes += [
             f"{what} {'free' if what.endswith(' locked by') else 'gone'}"
@@ -67,10 +68,10 @@ class ScriptShards(PureShards):
         ]
         if changes:
             self.say(f"{shard.number}: {', '.join(changes)}".replace(" locked by free", " free"))
-        self._shown[shard.number] = now
+        self._printed_state[shard.number] = now
 
     def on_waits(self, shard: PureShard, txn: Txn, holders: tuple[Txn, ...]) -> None:
-        """Shows who waits for whom."""
+        """Print the lock holders that the transaction waits for and those that it wounds."""
         wounded = wounded_by(txn, holders)
         text = f"{name_of(txn)} waits for {' '.join(map(name_of, holders))}"
         self.say(
@@ -78,54 +79,57 @@ class ScriptShards(PureShards):
         )
 
     def on_outcome(self, attempt: PureAttempt, outcome: Outcome) -> None:
-        """Shows what the client gets."""
-        self.say(f"{attempt.name} answers: {said_outcome(outcome)}")
+        """Print the result that the client receives."""
+        self.say(f"{attempt.name} answers: {format_outcome(outcome)}")
 
-    def on_moved(self, attempt: PureAttempt) -> None:
-        """Shows the coordinator's state."""
+    def on_state_change(self, attempt: PureAttempt) -> None:
+        """Print the coordinator's new state."""
         why = f" ({attempt.machine.why})" if attempt.machine.why else ""
         self.say(f"{attempt.name}: {attempt.machine.state}{why}")
 
-    # ---- transactions -----------------------------------------------------------------------------------------------
+    # ---- transactions ------------------------------------------------------------------------------------
 
     def do_txn(self, name: str, *words: str) -> None:
-        """A coordinator begins, as `txn t1 if a0=1 then a0=2 b1=3 else a0 as c.1`; inside one shard the entry is proposed."""
+        """Start a transaction, as in `txn t1 if a0=1 then a0=2 b1=3 else a0 as c.1`.
+
+        A single-shard transaction needs no coordinator and is applied immediately.
+        """
         words, client = self._client(words)
-        asked = request(words)
+        body = request(words)
         if client is not None:
-            asked.request.CopyFrom(client)
-        parts = split(asked, self.map)
+            body.request.CopyFrom(client)
+        parts = split(body, self.map)
         if len(parts.parts) > 1:
-            self.coordinate(name, asked)
+            self.coordinate(name, body)
         else:
             transact = replication_pb2.TransactCommand(part=parts.parts[parts.anchor])
             self.apply(self.shards[parts.anchor], Command(transact=transact, request=client))
 
     def do_retry(self, old: str, new: str) -> None:
-        """Another attempt of the same request, as old as the first."""
+        """Start a new attempt of the same request, with the start timestamp of the old attempt."""
         first = self.attempts[old]
         self.coordinate(new, first.request, first)
 
     def do_again(self, name: str) -> None:
-        """The coordinator asks again what was not answered."""
-        self.attempts[name].again()
+        """Make the coordinator resend its unanswered requests."""
+        self.attempts[name].resend()
 
     def do_timeout(self, name: str) -> None:
-        """The coordinator's time is over."""
-        self.attempts[name].on_time_over()
+        """Expire the coordinator's deadline."""
+        self.attempts[name].on_timeout()
 
     def do_crash(self, name: str) -> None:
-        """The coordinator dies."""
+        """Crash the coordinator."""
         self.attempts[name].alive = False
 
     def do_push(self, shard: str, name: str) -> None:
-        """The transaction has been under way in the shard for too long."""
+        """Make the shard push the transaction, as if it had been unresolved for too long."""
         self.push(int(shard), self.attempts[name].txn)
 
-    # ---- other writes -----------------------------------------------------------------------------------------------
+    # ---- other writes ------------------------------------------------------------------------------------
 
     def do_put(self, pair: str, *words: str) -> None:
-        """A strong put is proposed, as `put a0=1 if 3 as c.2`."""
+        """Apply a strong put, as in `put a0=1 if 3 as c.2`."""
         words, client = self._client(words)
         key, _, value = pair.partition("=")
         put = replication_pb2.PutCommand(key=key.encode(), value=value.encode())
@@ -134,20 +138,22 @@ class ScriptShards(PureShards):
         self.apply(self.shards[self.map.shard_of(put.key)], Command(put=put, request=client))
 
     def do_eventual(self, name: str, pair: str, base: str) -> None:
-        """An eventual write NODE.LIFE.SEQUENCE, accepted at the index `base`, gets its place."""
-        node, life, sequence = name.split(".")
+        """Sequence the eventual write NODE.INCARNATION.SEQUENCE, which was accepted at index `base`."""
+        node, incarnation, sequence = name.split(".")
         key, _, value = pair.partition("=")
         write = replication_pb2.EventualWrite(
-            node=node, incarnation=int(life), sequence=int(sequence), hlc=self.clock()
+            node=node, incarnation=int(incarnation), sequence=int(sequence), hlc=self.clock()
         )
-        write.key, write.value, write.base = key.encode(), value.encode(), int(base)
+        write.key = key.encode()
+        write.value = value.encode()
+        write.base = int(base)
         self.apply(
             self.shards[self.map.shard_of(write.key)],
             Command(sequence=replication_pb2.SequenceCommand(writes=[write])),
         )
 
     def _client(self, words: tuple[str, ...]) -> tuple[tuple[str, ...], kv_pb2.RequestId | None]:
-        """What comes before `as CLIENT.NUMBER`, and whose request it is: in every attempt the same."""
+        """Split off a trailing `as CLIENT.NUMBER`. The same name always gives the same request id."""
         if "as" not in words:
             return words, None
         at = words.index("as")
@@ -159,63 +165,64 @@ class ScriptShards(PureShards):
             )
         return words[:at], self.requests[name]
 
-    # ---- the network, and time --------------------------------------------------------------------------------------
+    # ---- network and time --------------------------------------------------------------------------------
 
     def do_deliver(self, *words: str) -> None:
-        """The chosen messages arrive, in order."""
-        for message in chosen(self.network, words):
+        """Deliver the selected messages in order."""
+        for message in select_messages(self.network, words):
             self.deliver(message)
 
     def do_repeat(self, *words: str) -> None:
-        """The chosen messages arrive, and will arrive once more."""
-        for message in chosen(self.network, words):
+        """Deliver the selected messages and keep them in the network as duplicates."""
+        for message in select_messages(self.network, words):
             self.deliver(message, keep=True)
 
     def do_drop(self, *words: str) -> None:
-        """The chosen messages are lost."""
-        for message in chosen(self.network, words):
+        """Drop the selected messages."""
+        for message in select_messages(self.network, words):
             self.drop(message)
 
     def do_settle(self) -> None:
-        """Everything is delivered until nothing is under way."""
+        """Deliver messages until none is in flight."""
         while self.network:
             self.deliver(self.network[0])
 
     def do_sleep(self, milliseconds: str) -> None:
-        """So much time passes."""
+        """Advance the clock."""
         self.time_ms += int(milliseconds.removesuffix("ms"))
 
-    # ---- shards -----------------------------------------------------------------------------------------------------
+    # ---- shards ------------------------------------------------------------------------------------------
 
     def do_flush(self, shard: str) -> None:
-        """The shard's table goes to its store."""
+        """Flush the shard's memtable to its store."""
         self.shards[int(shard)].flush()
 
     def do_restart(self, shard: str) -> None:
-        """The shard starts again from what it has flushed, and from its log; who waited there must ask again."""
+        """Restart the shard from its store and log. Requests that waited for locks must be resent."""
         flushed = len(self.shards[int(shard)].log) - self.restart(int(shard))
-        self.say(
-            f"{shard}: loads {flushed} entries' rows, applies {len(self.shards[int(shard)].log) - flushed} more"
-        )
-        assert shown(self.shards[int(shard)]) == self._shown[int(shard)]
+        replayed = len(self.shards[int(shard)].log) - flushed
+        self.say(f"{shard}: loads {flushed} entries' rows, applies {replayed} more")
+        assert shard_facts(self.shards[int(shard)]) == self._printed_state[int(shard)]
 
     def do_show(self, *names: str) -> None:
-        """What shards, or all, know."""
+        """Print the state of the given shards, or of all shards."""
         for shard in self.shards:
             if not names or str(shard.number) in names:
-                facts = ", ".join(f"{what} {value}" for what, value in self._shown[shard.number].items())
+                facts = ", ".join(
+                    f"{what} {value}" for what, value in self._printed_state[shard.number].items()
+                )
                 self.say(f"{shard.number}: log {len(shard.log)}; {facts or 'empty'}")
 
 
-def shown(shard: PureShard) -> dict[str, str]:
-    """All that a shard knows."""
+def shard_facts(shard: PureShard) -> dict[str, str]:
+    """Return the shard's keys, transactions, locks, and blocked and superseded writes as printable facts."""
     machine = shard.machine
     transactions = shard.machine.transactions
     facts: dict[str, str] = {}
     for key, version in machine.scan(b"", None):
         value = "deleted" if version.value is None else repr(version.value.decode())
         facts[key.decode()] = f"{value} at {version.revision}" + f" from {version.node}" * bool(version.node)
-    facts |= ends(transactions)
+    facts |= transaction_facts(transactions)
     for key, holders in sorted(holders_of(transactions).items()):
         facts[f"{key} locked by"] = " ".join(holders)
     for key in sorted(machine.waiting.keys()):
@@ -229,7 +236,7 @@ def shown(shard: PureShard) -> dict[str, str]:
 
 
 def holders_of(transactions: TransactionTable) -> dict[str, list[str]]:
-    """Who has locked what."""
+    """Return the names of the transactions that lock each key or prefix."""
     found: dict[str, list[str]] = {}
     for txn in sorted(transactions.prepared):
         locks = transactions.locks.held(txn)
@@ -238,55 +245,56 @@ def holders_of(transactions: TransactionTable) -> dict[str, list[str]]:
             found.setdefault(key.decode(), []).append(name)
         for shared in (
             *(key.decode() for key in locks.reads),
-            *(f"{one.start.decode()}*" for one in locks.ranges),
+            *(f"{interval.start.decode()}*" for interval in locks.ranges),
         ):
             found.setdefault(shared, []).append(f"{name} (shared)")
     return found
 
 
-def ends(transactions: TransactionTable) -> dict[str, str]:
-    """The transactions that a shard remembers, and the horizon of what it does not."""
+def transaction_facts(transactions: TransactionTable) -> dict[str, str]:
+    """Return the state of each transaction that the shard retains, and its horizon."""
     facts = {name_of(txn): "PREPARED" for txn in transactions.prepared}
     for txn, end in transactions.spreading.items():
-        facts[name_of(txn)] = f"{said_end(end)} (unresolved in {' '.join(map(str, end.unresolved))})"
-    facts |= {name_of(txn): said_end(end) for txn, end in transactions.ended.items()}
+        facts[name_of(txn)] = (
+            f"{format_txn_outcome(end)} (unresolved in {' '.join(map(str, end.unresolved))})"
+        )
+    facts |= {name_of(txn): format_txn_outcome(end) for txn, end in transactions.ended.items()}
     if transactions.horizon:
-        facts["horizon"] = said_time(transactions.horizon)
+        facts["horizon"] = format_time(transactions.horizon)
     return facts
 
 
-def said_time(hlc: int) -> str:
-    """The clock's readings since the script began."""
+def format_time(hlc: int) -> str:
+    """Format a timestamp as milliseconds since the start of the script."""
     return str((hlc >> 16) - 1_000_000)
 
 
 def describe(message: Message) -> str:
-    """A message as a line."""
-    asked = message.request
+    """Format a message as one line of output."""
+    body = message.request
     answer = message.answer
     text = f"{message.source}->{message.to} {message.kind}"
-    name = name_of(txn_of(asked.transactions[0] if isinstance(asked, ForgetCommand) else asked.transaction))
-    # (Where a coordinator speaks or is spoken to, it need not be named again.)
+    name = name_of(txn_of(body.transactions[0] if isinstance(body, ForgetCommand) else body.transaction))
+    # Omit the transaction's name if its coordinator is the sender or the receiver.
     text += f" {name}" * (name not in (message.source, message.to))
-    if isinstance(asked, ForgetCommand):
+    if isinstance(body, ForgetCommand):
         return text
     if answer is None:
-        if isinstance(asked, PrepareRequest):
-            return f"{text} {said_part(asked.part)}"
-        return (
-            f"{text} {said_wish(asked) if isinstance(asked, DecideRequest | ResolveRequest) else 'or abort'}"
-        )
+        if isinstance(body, PrepareRequest):
+            return f"{text} {format_part(body.part)}"
+        decision = format_decision(body) if isinstance(body, DecideRequest | ResolveRequest) else "or abort"
+        return f"{text} {decision}"
     if isinstance(answer, KvnodeError):
         return f"{text} {answer.reason}"
-    if isinstance(asked, ResolveRequest):
+    if isinstance(body, ResolveRequest):
         return text
     state = STATES.Name(answer.state).removeprefix("TRANSACTION_STATE_")
-    if isinstance(asked, PrepareRequest):
+    if isinstance(body, PrepareRequest):
         if state == "PREPARED":
             return f"{text} yes at {answer.index}" + ", its comparison fails" * (not answer.matched)
-        return f"{text} no: {state}" + f", horizon {said_time(answer.horizon)}" * bool(answer.horizon)
+        return f"{text} no: {state}" + f", horizon {format_time(answer.horizon)}" * bool(answer.horizon)
     text += f" {state}"
-    if isinstance(asked, DecideRequest):
+    if isinstance(body, DecideRequest):
         text += ": executed before" * answer.HasField("executed") + ": too old to know" * answer.HasField(
             "expired_clock"
         )

@@ -1,8 +1,7 @@
-"""Who asks shards, without a runtime: attempts and pushes ask what the product's would, and are told what was answered, once,
-twice, late or never.
+"""Drivers that run the product's coordinator and push logic without a runtime.
 
-Time passes where the test says so: `again` is what `LeaderClient.ask` does without an answer, `on_time_over` what a deadline
-does.
+A response may arrive once, twice, late or never. The test controls time: `resend` stands for the retries of
+`LeaderClient.ask`, and `on_timeout` for an expired deadline.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ if TYPE_CHECKING:
 ForgetCommand = replication_pb2.ForgetCommand
 
 
-class Asker(Protocol):
-    """Who asks shards, and may hear the answer once, twice, late or never."""
+class Requester(Protocol):
+    """A sender of requests to shards. It may receive a response once, twice, late or never."""
 
     name: str
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
-        """An answer came."""
+        """Handle the response to a request."""
 
 
 class PureAttempt:
-    """A coordinator: one attempt of one request."""
+    """The coordinator of one attempt of a transaction."""
 
     def __init__(self, world: PureShards, name: str, request: kv_pb2.TxnRequest, start: Hlc) -> None:
         self.world = world
@@ -47,46 +46,46 @@ class PureAttempt:
         self.machine = self._attempt.machine
         self.alive = True
         self.unanswered: list[ShardRequest] = []
-        self._shown = State.INIT
+        self._reported_state = State.INIT
 
     def begin(self) -> None:
-        """Phase one."""
-        self._go_on(self._attempt.begin())
+        """Send the PREPARE requests."""
+        self._advance(self._attempt.begin())
 
-    def again(self) -> None:
-        """Whatever was not answered is asked again, as `LeaderClient.ask` does in time."""
+    def resend(self) -> None:
+        """Resend all unanswered requests, as `LeaderClient.ask` does after a timeout."""
         for ask in list(self.unanswered):
             self.world.ask(self, ask)
 
-    def on_time_over(self) -> None:
-        """Its time is over: before COMMIT was asked for it aborts, after that nobody can know."""
+    def on_timeout(self) -> None:
+        """Expire the deadline. Before COMMIT is sent, the attempt aborts. After that, it is in doubt."""
         if self.machine.state in (State.PREPARING, State.PREPARED):
-            self._hear(
+            self._handle_response(
                 self.unanswered[0],
                 (NotSent if self.machine.state is State.PREPARING else InDoubt)("no answer"),
             )
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
-        """Feeds the attempt."""
+        """Pass a response to the attempt, unless the coordinator has crashed or the error is retryable."""
         if not self.alive or (isinstance(answer, KvnodeError) and answer.reason in RETRYABLE):
             return
         if ask in self.unanswered:
             self.unanswered.remove(ask)
-        self._hear(ask, answer)
+        self._handle_response(ask, answer)
 
-    def _hear(self, ask: ShardRequest, answer: Any) -> None:
+    def _handle_response(self, ask: ShardRequest, answer: Any) -> None:
         before = self._attempt.outcome
-        self._go_on(self._attempt.on_answer(ask, answer))
+        self._advance(self._attempt.on_answer(ask, answer))
         outcome = self._attempt.outcome
         if before is None and outcome is not None:
             if isinstance(outcome, Aborted):
                 self.world.start_above(outcome.horizon)
             self.world.on_outcome(self, outcome)
 
-    def _go_on(self, asks: Iterable[ShardRequest]) -> None:
-        if self.machine.state is not self._shown:
-            self._shown = self.machine.state
-            self.world.on_moved(self)
+    def _advance(self, asks: Iterable[ShardRequest]) -> None:
+        if self.machine.state is not self._reported_state:
+            self._reported_state = self.machine.state
+            self.world.on_state_change(self)
         for ask in asks:
             if not isinstance(ask.request, ForgetCommand):
                 self.unanswered.append(ask)
@@ -94,7 +93,11 @@ class PureAttempt:
 
 
 class PurePush:
-    """Has a transaction end, for a shard's leader: of a vote it asks the anchor, of its decision it tells the others."""
+    """A shard leader's push of an unresolved transaction.
+
+    For a prepared transaction, it asks the anchor for the decision. For a commit that this shard decided, it
+    resends the decision to the other participants.
+    """
 
     def __init__(self, world: PureShards, shard: Shard, txn: Txn) -> None:
         self.world = world
@@ -106,19 +109,19 @@ class PurePush:
         end = transactions.spreading.get(txn)
         self._unanswered: list[ShardRequest] = []
         if prepared is not None:
-            self._go_on(push(txn, prepared.command.anchor, (shard,)), None)
+            self._advance(push(txn, prepared.command.anchor, (shard,)), None)
         elif end is not None:
-            self._go_on(spread(txn, shard, end.unresolved, end.succeeded, end.committed_at), None)
+            self._advance(spread(txn, shard, end.unresolved, end.succeeded, end.committed_at), None)
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
-        """The next question, if this is the last answer that was missing."""
+        """Record a response, and send the next requests once all responses have arrived."""
         missing = [other for other in self._unanswered if other is not ask]
         if len(missing) < len(self._unanswered):
             self._unanswered = missing
             if not missing:
-                self._go_on(self._steps, answer)
+                self._advance(self._steps, answer)
 
-    def _go_on(self, steps: Steps, answer: Any) -> None:
+    def _advance(self, steps: Steps, answer: Any) -> None:
         self._steps = steps
         while not self._unanswered:
             try:

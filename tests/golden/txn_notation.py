@@ -1,7 +1,8 @@
-"""Transactions in the words of a script, read and said.
+"""Parses and formats the transaction notation of the golden scripts.
 
-`if a0=1 b1!=2 c0@3 d1@0 then a0=2 -b1 else a0 c*`: comparisons of values and revisions (0: absent); puts, deletions, gets and
-ranges. Without `if` the operations alone.
+In `if a0=1 b1!=2 c0@3 d1@0 then a0=2 -b1 else a0 c*`, `=` and `!=` compare values and `@` compares a
+revision, where 0 means that the key is missing. In a branch, `a0=2` is a put, `-b1` a delete, `a0` a get and
+`c*` a range. Without `if`, all words are operations of the then branch.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from kvnode.shard.client_sessions import TxnResult
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Txn
-from tests.golden.notation import held_write
+from tests.golden.notation import format_write
 
 Operation = kv_pb2.BatchOperation
 Compare = kv_pb2.Compare
@@ -26,15 +27,15 @@ STATES = two_phase_commit_pb2.TransactionState
 
 
 def name_of(txn: Txn) -> str:
-    """What the script calls it."""
+    """Return the transaction's name in the script."""
     return txn.id.rstrip(b"\0").decode()
 
 
-# ---- read -----------------------------------------------------------------------------------------------------------
+# ---- parsing ---------------------------------------------------------------------------------------------
 
 
 def request(words: Sequence[str]) -> kv_pb2.TxnRequest:
-    """A client's request."""
+    """Parse a transaction request."""
     sections: dict[str, list[str]] = {"if": [], "then": [], "else": []}
     section = "then"
     for word in words:
@@ -50,7 +51,7 @@ def request(words: Sequence[str]) -> kv_pb2.TxnRequest:
 
 
 def compare(word: str) -> Compare:
-    """`a0=1`, `a0!=1`, `a0@3`."""
+    """Parse a compare: `a0=1`, `a0!=1` or `a0@3`."""
     if "@" in word:
         key, _, revision = word.partition("@")
         return Compare(key=key.encode(), revision=int(revision))
@@ -60,7 +61,7 @@ def compare(word: str) -> Compare:
 
 
 def operation(word: str) -> Operation:
-    """`a0=1`, `-a0`, `a0`, `a*`."""
+    """Parse an operation: `a0=1`, `-a0`, `a0` or `a*`."""
     key, is_put, value = word.partition("=")
     if is_put:
         return Operation(put=kv_pb2.PutRequest(key=key.encode(), value=value.encode()))
@@ -71,40 +72,39 @@ def operation(word: str) -> Operation:
     return Operation(get=kv_pb2.GetRequest(key=key.encode()))
 
 
-# ---- said -----------------------------------------------------------------------------------------------------------
+# ---- formatting ------------------------------------------------------------------------------------------
 
 
-def said_part(part: two_phase_commit_pb2.TransactionPart) -> str:
-    """What a shard has to do."""
-    then = " ".join(map(said_operation, part.then))
+def format_part(part: two_phase_commit_pb2.TransactionPart) -> str:
+    """Format one shard's part of a transaction."""
+    then = " ".join(map(format_operation, part.then))
     if not part.compare and not part.otherwise:
         return then
-    compares = " ".join(map(said_compare, part.compare))
-    words = ("if", compares), ("then", then), ("else", " ".join(map(said_operation, part.otherwise)))
+    compares = " ".join(map(format_compare, part.compare))
+    words = ("if", compares), ("then", then), ("else", " ".join(map(format_operation, part.otherwise)))
     return " ".join(f"{name} {what}" for name, what in words if what)
 
 
-def said_compare(one: Compare) -> str:
-    """As it is read."""
-    if one.HasField("revision"):
-        return f"{one.key.decode()}@{one.revision}"
-    return (
-        f"{one.key.decode()}{'!' * (one.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL)}={one.value.decode()}"
-    )
+def format_compare(message: Compare) -> str:
+    """Format a compare in the notation that `compare` parses."""
+    if message.HasField("revision"):
+        return f"{message.key.decode()}@{message.revision}"
+    operator = "!=" if message.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL else "="
+    return f"{message.key.decode()}{operator}{message.value.decode()}"
 
 
-def said_operation(one: Operation) -> str:
-    """As it is read."""
-    which = one.WhichOneof("operation")
+def format_operation(message: Operation) -> str:
+    """Format an operation in the notation that `operation` parses."""
+    which = message.WhichOneof("operation")
     if which == "put":
-        return f"{one.put.key.decode()}={one.put.value.decode()}"
+        return f"{message.put.key.decode()}={message.put.value.decode()}"
     if which == "range":
-        return f"{one.range.prefix.decode()}*"
-    return f"-{one.delete.key.decode()}" if which == "delete" else one.get.key.decode()
+        return f"{message.range.prefix.decode()}*"
+    return f"-{message.delete.key.decode()}" if which == "delete" else message.get.key.decode()
 
 
-def said_results(results: Iterable[kv_pb2.BatchResult]) -> str:
-    """Revisions of what was written, values that were read."""
+def format_results(results: Iterable[kv_pb2.BatchResult]) -> str:
+    """Format the revisions of writes and the values of reads."""
     words = []
     for result in results:
         which = result.WhichOneof("result")
@@ -121,22 +121,22 @@ def said_results(results: Iterable[kv_pb2.BatchResult]) -> str:
     return ", ".join(words) or "nothing"
 
 
-def said_outcome(outcome: Outcome) -> str:
-    """What a client gets."""
+def format_outcome(outcome: Outcome) -> str:
+    """Format the result that a client receives."""
     if isinstance(outcome, Aborted):
         return "aborted, to be tried again"
     if isinstance(outcome, KvnodeError):
         return outcome.reason
-    return f"done{' (else)' * (not outcome.succeeded)}: {said_results(outcome.results)}"
+    return f"done{' (else)' * (not outcome.succeeded)}: {format_results(outcome.results)}"
 
 
-def said_end(end: TxnOutcome) -> str:
-    """How a transaction ended."""
+def format_txn_outcome(end: TxnOutcome) -> str:
+    """Format a transaction's outcome."""
     return "COMMITTED" + " (else)" * (not end.succeeded) if end.committed else "ABORTED"
 
 
-def said_command(command: replication_pb2.Command) -> str:
-    """An entry."""
+def format_command(command: replication_pb2.Command) -> str:
+    """Format the command of a log entry."""
     which = command.WhichOneof("operation")
     client = (
         f" as {command.request.session.decode()}.{command.request.sequence}"
@@ -144,43 +144,43 @@ def said_command(command: replication_pb2.Command) -> str:
         else ""
     )
     if which == "forget":
-        return "forget " + " ".join(name_of(txn_of(one)) for one in command.forget.transactions)
+        return "forget " + " ".join(name_of(txn_of(message)) for message in command.forget.transactions)
     if which == "sequence":
-        return "sequence " + ", ".join(map(held_write, map(write_of, command.sequence.writes)))
+        return "sequence " + ", ".join(map(format_write, map(write_of, command.sequence.writes)))
     if which == "transact":
-        return f"transact {said_part(command.transact.part)}{client}"
+        return f"transact {format_part(command.transact.part)}{client}"
     if which == "put":
         expected = f" if revision {command.put.if_revision}" if command.put.HasField("if_revision") else ""
         return f"put {command.put.key.decode()}={command.put.value.decode()}{expected}{client}"
     body = getattr(command, which or "")
     name = name_of(txn_of(body.transaction))
     if which == "prepare":
-        return f"prepare {name} {said_part(body.part)}"
-    return f"{which} {name} {said_wish(body)}{client}"
+        return f"prepare {name} {format_part(body.part)}"
+    return f"{which} {name} {format_decision(body)}{client}"
 
 
-def said_wish(one: replication_pb2.DecideCommand | replication_pb2.ResolveCommand) -> str:
-    """What is asked for."""
-    return "commit" + " (else)" * (not one.succeeded) if one.commit else "abort"
+def format_decision(message: replication_pb2.DecideCommand | replication_pb2.ResolveCommand) -> str:
+    """Format the decision that a decide or resolve requests."""
+    return "commit" + " (else)" * (not message.succeeded) if message.commit else "abort"
 
 
-def said_applied(result: ApplyResult) -> str:
-    """What an entry answers."""
+def format_apply_result(result: ApplyResult) -> str:
+    """Format the result of applying an entry."""
     if isinstance(result, Vote):
         return "yes" if result.matched else "yes, its comparison fails"
     if isinstance(result, AlreadyResolved):
-        return f"no, {said_end(result.end)} already"
+        return f"no, {format_txn_outcome(result.end)} already"
     if isinstance(result, Locked):
         return "locked by " + " ".join(map(name_of, result.holders))
     if isinstance(result, Decision):
         why = ": the request was executed before" * (result.executed is not None)
         if result.forgotten:
             return "forgotten"
-        return said_end(result.end) + why + (f": {result.refused.reason}" if result.refused else "")
+        return format_txn_outcome(result.end) + why + (f": {result.refused.reason}" if result.refused else "")
     if isinstance(result, WriteResult):
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):
         return result.reason
     if isinstance(result, TxnResult):
-        return said_outcome(kv_pb2.TxnResponse.FromString(result.response))
+        return format_outcome(kv_pb2.TxnResponse.FromString(result.response))
     return "done"

@@ -1,4 +1,4 @@
-"""What the house rules share."""
+"""Fixtures shared by the lint tests."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ from tests.support.source_files import parse
 
 @pytest.fixture(scope="module", autouse=True)
 def _syntax_trees() -> Iterator[None]:
-    """Forgets the syntax trees in the end: more than a million objects, which every garbage collection would look at."""
+    """Clear the AST cache after each module. Its million objects would slow down every garbage collection."""
     yield
     parse.cache_clear()

@@ -1,4 +1,4 @@
-"""Finds what makes a state machine depend on more than its inputs: clocks, chance, the order of a set."""
+"""Finds sources of nondeterminism in pure modules: clocks, I/O, global randomness and set ordering."""
 
 from __future__ import annotations
 
@@ -9,22 +9,38 @@ from tests.support.source_files import imports
 
 BANNED = frozenset(
     {
-        *("asyncio", "concurrent", "multiprocessing", "threading", "uvloop"),
-        *("datetime", "time", "signal", "select"),
-        *("grpc", "socket", "ssl", "subprocess"),
-        *("os", "pathlib", "sys", "tempfile"),
-        *("secrets", "uuid"),
-        *("logging", "opentelemetry", "structlog"),
+        "asyncio",
+        "concurrent",
+        "multiprocessing",
+        "threading",
+        "uvloop",
+        "datetime",
+        "time",
+        "signal",
+        "select",
+        "grpc",
+        "socket",
+        "ssl",
+        "subprocess",
+        "os",
+        "pathlib",
+        "sys",
+        "tempfile",
+        "secrets",
+        "uuid",
+        "logging",
+        "opentelemetry",
+        "structlog",
     }
 )
 _SET_METHODS = frozenset({"union", "intersection", "difference", "symmetric_difference", "copy"})
 _SET_OPERATORS = (ast.BitOr, ast.BitAnd, ast.Sub, ast.BitXor)
 _ORDERED_BY = frozenset({"list", "tuple", "iter", "enumerate", "map", "zip", "filter", "reversed", "deque"})
-"""Functions whose result has the order of what they are given; `sorted`, `len`, `any`, `sum` are fine."""
+"""Functions that preserve the order of their argument. `sorted`, `len`, `any` and `sum` are safe."""
 
 
 def banned_imports(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
-    """Imports that a pure module must not have, and uses of `random` other than `random.Random`."""
+    """Yield the imports that a pure module must not have, and uses of `random` other than `random.Random`."""
     for name, node in imports(tree):
         top, _, rest = name.partition(".")
         if top in BANNED:
@@ -40,7 +56,7 @@ def banned_imports(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
 
 
 def set_iterations(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
-    """Places where the order of a set decides what comes first. Names count as sets by their annotations and assignments."""
+    """Yield the uses of a set's iteration order. Sets are inferred from annotations and assignments."""
     names = _set_names(tree)
     for node in ast.walk(tree):
         if isinstance(node, ast.For | ast.AsyncFor | ast.comprehension) and _is_set(node.iter, names):
@@ -97,5 +113,5 @@ def _is_set(node: ast.expr, names: frozenset[str]) -> bool:
 
 
 def _is_keys(node: ast.expr) -> bool:
-    """`d.keys()`: in order by itself, and a set as soon as an operator is applied."""
+    """Return True for `d.keys()`, which is ordered but becomes a set when used with a set operator."""
     return isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "keys"

@@ -1,4 +1,4 @@
-"""Compiled modules mean what they say; see `compiled.py`."""
+"""Checks that compiled modules avoid the patterns that mypyc miscompiles. See `compiled.py`."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tools.compiled import PACKAGES
 MODULES = [ROOT / package / module for package, modules in PACKAGES.items() for module in modules]
 
 
-def test_compiled_modules_have_no_shape_that_mypyc_changes() -> None:
-    """The simulator runs on both builds, but need not meet the one case in which they differ."""
+def test_compiled_modules_avoid_miscompiled_patterns() -> None:
+    """The simulator runs on both builds, but it may never reach the case in which they differ."""
     assert len(MODULES) > 60
     found = [
         f"{place(file, node)}: {what}" for file in MODULES for what, node in changed_by_mypyc(parse(file))
@@ -40,6 +40,5 @@ def test_compiled_modules_have_no_shape_that_mypyc_changes() -> None:
         ("match x:\n    case [first, second]: ...", 0),
     ],
 )
-def test_shapes_that_mypyc_changes_are_found_in_an_example(source: str, findings: int) -> None:
-    """Also those that look alike and are harmless."""
+def test_rule_finds_miscompiled_patterns_and_accepts_similar_code(source: str, findings: int) -> None:
     assert len(list(changed_by_mypyc(ast.parse(source)))) == findings

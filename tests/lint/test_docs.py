@@ -1,4 +1,4 @@
-"""The documents name only tests that exist."""
+"""Checks that the documentation refers only to test paths that exist."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _pattern(path: str) -> str:
 
 
 def test_documents_name_only_test_paths_that_exist() -> None:
-    """A test that moves takes its references along. The changelog describes the past, so it is exempt."""
+    """The changelog describes the past, so it is exempt."""
     found = [
         f"{place(file, number)} {path}"
         for file in text_files()
@@ -42,5 +42,5 @@ def test_documents_name_only_test_paths_that_exist() -> None:
     "path", ["tests/unit/absent", "unit/absent/test_log.py", "golden/absent_*.txt", "test_absent.py"]
 )
 def test_missing_path_is_found_in_each_notation(path: str) -> None:
-    """The check reports the absent path, and accepts the existing ones beside it."""
+    """The check reports the missing path and accepts the existing paths on the same line."""
     assert missing_paths(f"See `{path}`, `lint/test_*.py`, `test_docs.py` and tests/sim/.") == [path]

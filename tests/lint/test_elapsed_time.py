@@ -1,7 +1,7 @@
-"""No test asserts on elapsed real time, because a busy machine can delay any process at any moment.
+"""Checks that no test asserts on elapsed real time, since a busy machine can delay any process.
 
-Assert on events or counts instead, use a virtual clock, or measure in benchmarks/. A wait that only guards against a hang
-raises an exception, as `harness.until` does.
+Assert on events or counts instead, use a virtual clock, or measure in benchmarks/. A wait that only guards
+against a hang should raise an exception, as `harness.until` does.
 """
 
 from __future__ import annotations
@@ -77,5 +77,5 @@ def test_tests_do_not_assert_on_elapsed_time() -> None:
     ],
 )
 def test_rule_rejects_real_durations_only(body: str, is_rejected: bool) -> None:
-    """The clock of an event loop may be virtual, and a deadline that is passed to the product is not a measurement."""
+    """An event loop's clock may be virtual, and a deadline passed to the product is not a measurement."""
     assert bool(find_elapsed_time_assertions(ast.parse(f"def test(): {body}"))) is is_rejected

@@ -1,4 +1,4 @@
-"""The state machines depend on nothing but what they are told."""
+"""Checks that the pure state machines depend only on their inputs."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.support.source_files import parse, place, python_files
 PURE = ("kvnode/protocol", "kvnode/shard")
 
 
-def test_pure_modules_import_nothing_that_waits_or_guesses() -> None:
-    """No clock, no chance of their own, no I/O under protocol/ and shard/: the simulator owns all three."""
+def test_pure_modules_use_no_clock_io_or_global_randomness() -> None:
+    """The simulator must control all three for the code in protocol/ and shard/."""
     found = [
         f"{place(file, node)} {what}"
         for file in python_files(*PURE)
@@ -22,8 +22,8 @@ def test_pure_modules_import_nothing_that_waits_or_guesses() -> None:
     assert not found, "\n".join(found)
 
 
-def test_pure_modules_iterate_no_set() -> None:
-    """The order of a set changes from process to process, so that the same seed would give another trace."""
+def test_pure_modules_do_not_iterate_over_sets() -> None:
+    """Set order differs between processes, so the same seed would produce a different trace."""
     found = [
         f"{place(file, node)} {what}"
         for file in python_files(*PURE)
@@ -43,8 +43,7 @@ def test_pure_modules_iterate_no_set() -> None:
         ("import math", 0),
     ],
 )
-def test_banned_imports_in_an_example_are_found(source: str, findings: int) -> None:
-    """The check itself sees what it is for, and nothing else."""
+def test_rule_finds_only_banned_imports(source: str, findings: int) -> None:
     assert len(list(banned_imports(ast.parse(source)))) == findings
 
 
@@ -63,6 +62,5 @@ def test_banned_imports_in_an_example_are_found(source: str, findings: int) -> N
         ("def f(a: set[int], x: int): return x in a", 0),
     ],
 )
-def test_set_iterations_in_an_example_are_found(source: str, findings: int) -> None:
-    """The check itself sees what it is for, and nothing else."""
+def test_rule_finds_only_set_iterations(source: str, findings: int) -> None:
     assert len(list(set_iterations(ast.parse(source)))) == findings

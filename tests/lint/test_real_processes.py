@@ -1,4 +1,4 @@
-"""Tests with real processes use the transport, the timeout and the installation of the test run, and not a default."""
+"""Checks that tests with real processes use the transport, timeout and installation of the test run."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ def replaces_environment_in_checkout(node: ast.AST) -> bool:
 
 
 def find(rule: Callable[[ast.AST], bool]) -> list[str]:
-    """Return the places that break a rule."""
+    """Return the source locations that break a rule."""
     return [place(file, node) for file in FILES for node in ast.walk(parse(file)) if rule(node)]
 
 
 def test_clients_get_their_uri_from_the_harness() -> None:
-    """A bare URI selects kvwire even in the run on grpcio, and a timeout of 5 s that a busy machine can exceed."""
+    """A bare URI uses kvwire even in the grpcio run, and a 5 s timeout that a busy machine can exceed."""
     assert find(is_bare_uri) == [], "use harness.connect, harness.connect_sync or harness.uri"
 
 
 def test_process_with_a_new_environment_starts_outside_the_checkout() -> None:
-    """Without PYTHONSAFEPATH, Python imports the sources in the working directory instead of the compiled wheel."""
+    """Without PYTHONSAFEPATH, Python imports the working directory's sources, not the compiled wheel."""
     assert find(replaces_environment_in_checkout) == [], (
         "pass cwd, or extend the environment with `os.environ | {...}`"
     )

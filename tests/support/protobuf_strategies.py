@@ -1,6 +1,7 @@
-"""Arbitrary protobufs of a type, from its descriptor: every field set or not, with what is most likely to hurt.
+"""Hypothesis strategies that generate arbitrary protobuf messages from their descriptors.
 
-Owns: which values are hostile. Never: knows what a message means; `lies` does.
+Any field may be set or unset, and values favour edge cases. The strategies know nothing about a message's
+meaning. For plausible but wrong messages, see `tests/fuzz/byzantine_fields.py`.
 """
 
 from __future__ import annotations
@@ -83,17 +84,22 @@ _BY_NAME: Mapping[str, st.SearchStrategy[Any]] = {
     "limit": numbers_32,
     "traceparent": texts | st.just("00-" + "1" * 32 + "-" + "2" * 16 + "-01"),
 }
-"""Fields of these names get values that reach further than any."""
+"""Strategies by field name, whose values are more likely than arbitrary ones to pass validation."""
 
 
 def messages(kind: type[Message], fixed: Mapping[str, Any] | None = None) -> st.SearchStrategy[Any]:
-    """Messages of a generated class. `fixed`: strategies for fields of any message inside, by
-    "Message.field" or "field" (of scalars), or "Message" (of the type)."""
-    return _message(kind.DESCRIPTOR, {**_meaningful(), **(fixed or {})}, DEPTH_MAX)
+    """Return a strategy for messages of a generated class.
+
+    Args:
+        kind: The message class.
+        fixed: Strategies that override the defaults at any depth. A key is "Message.field", the name of a
+            scalar field, or the name of a message type.
+    """
+    return _message(kind.DESCRIPTOR, {**_structured_fields(), **(fixed or {})}, DEPTH_MAX)
 
 
-def _meaningful() -> dict[str, st.SearchStrategy[Any]]:
-    """Bytes that are messages themselves, mostly."""
+def _structured_fields() -> dict[str, st.SearchStrategy[Any]]:
+    """Return strategies for fields with structure, such as bytes that hold a serialized message."""
     command = st.deferred(lambda: _message(replication_pb2.Command.DESCRIPTOR, {}, DEPTH_MAX))
     token = st.deferred(lambda: _message(kv_pb2.SessionToken.DESCRIPTOR, {}, DEPTH_MAX))
     as_token = token.map(lambda message: message.SerializeToString()) | st.just(b"") | blobs
@@ -158,7 +164,7 @@ def _value(
 
 
 def _matches(field: FieldDescriptor, hint: st.SearchStrategy[Any]) -> bool:
-    """Whether the values of a hint by name are of the field's type: an `id` may be a number or bytes."""
+    """Return True if a strategy chosen by name fits the field's type. An `id` may be a number or bytes."""
     is_bytes = hint is keys or hint is _BY_NAME["id"]
     is_text = hint is names or hint is texts or hint is _BY_NAME["traceparent"]
     if field.type == FieldDescriptor.TYPE_BYTES:

@@ -1,4 +1,4 @@
-"""Finds and parses the project's own files, for the house rules."""
+"""Finds and parses the project's source files for the lint tests."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ("kvnode", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire")
-_FOREIGN = ("build", "dist", "node_modules", "kvapi", "__pycache__")
-"""Directories that hold what tools made."""
+_GENERATED = ("build", "dist", "node_modules", "kvapi", "__pycache__")
+"""Directories with generated or third-party files."""
 
 
 def python_files(*below: str) -> list[Path]:
-    """Hand-written Python files below the given directories, sorted."""
+    """Return the hand-written Python files under the given directories, in a stable order."""
     return [file for directory in below for file in _files(ROOT / directory) if file.suffix == ".py"]
 
 
 def text_files() -> list[Path]:
-    """All hand-written files, configuration and documents too."""
+    """Return all hand-written files, including configuration and documentation."""
     return list(_files(ROOT))
 
 
@@ -29,29 +29,29 @@ def _files(below: Path) -> Iterator[Path]:
         subdirectories[:] = sorted(
             name
             for name in subdirectories
-            if name not in _FOREIGN
+            if name not in _GENERATED
             and not name.endswith(".egg-info")
             and (not name.startswith(".") or name == ".ci")
         )
         for name in sorted(names):
-            if name != ".git":  # (In a worktree it is a file.)
+            if name != ".git":  # In a git worktree, .git is a file.
                 yield Path(directory) / name
 
 
 @functools.cache
 def parse(file: Path) -> ast.Module:
-    """The syntax tree of a file."""
+    """Return the cached syntax tree of a file."""
     return ast.parse(file.read_text(encoding="utf-8"), str(file))
 
 
 def place(file: Path, node: ast.AST | int) -> str:
-    """ "kvnode/config/settings.py:12", for messages."""
+    """Format a source location, such as "kvnode/config/settings.py:12"."""
     line = node if isinstance(node, int) else getattr(node, "lineno", 1)
     return f"{file.relative_to(ROOT)}:{line}"
 
 
 def imports(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
-    """Every imported module, with "a.b" for both `import a.b` and `from a import b`."""
+    """Yield each import's name and AST node. Both `import a.b` and `from a import b` give "a.b"."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:

@@ -1,4 +1,4 @@
-"""A state machine on a table in memory, and entries for it."""
+"""An in-memory shard state machine for tests, and builders for its commands."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW = 1_000_000 << 16
 
 
 class Machine:
-    """Applies commands at the next index; all else is `core`'s."""
+    """A wrapper that applies commands at the next log index and delegates all else to `core`."""
 
     def __init__(self) -> None:
         self.store = MemoryStore()
@@ -31,7 +31,7 @@ class Machine:
         return getattr(object.__getattribute__(self, "core"), name)
 
     def do(self, command: Command, hlc: int = NOW, request: RequestId | None = None) -> object:
-        """Applies a command."""
+        """Apply a command with the given timestamp and request id, and return its result."""
         command.hlc = hlc
         if request is not None:
             command.request.CopyFrom(request)
@@ -40,31 +40,31 @@ class Machine:
     def put(
         self, key: bytes = b"k", value: bytes = b"v", if_revision: int | None = None, hlc: int = NOW
     ) -> object:
-        """A strong put."""
+        """Apply a strong put."""
         return self.do(
             Command(put=replication_pb2.PutCommand(key=key, value=value, if_revision=if_revision)), hlc
         )
 
     def delete(self, key: bytes = b"k", if_revision: int | None = None) -> object:
-        """A strong delete."""
+        """Apply a strong delete."""
         return self.do(Command(delete=replication_pb2.DeleteCommand(key=key, if_revision=if_revision)))
 
     def sequence(self, *writes: EventualWrite, hlc: int = NOW) -> object:
-        """Eventual writes get their places."""
+        """Apply an entry that sequences eventual writes."""
         return self.do(Command(sequence=replication_pb2.SequenceCommand(writes=writes)), hlc)
 
     def collect(self, horizon: int) -> object:
-        """Tombstones go."""
+        """Garbage-collect the tombstones up to index `horizon`."""
         return self.do(Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
 
     def transact(self, part: Part, hlc: int = NOW, request: RequestId | None = None) -> object:
-        """A transaction inside the shard."""
+        """Apply a single-shard transaction."""
         return self.do(Command(transact=replication_pb2.TransactCommand(part=part)), hlc, request)
 
     def prepare(
         self, txn: Txn, part: Part, anchor: int = 0, participants: Sequence[int] = (0, 1), hlc: int = NOW
     ) -> object:
-        """A vote."""
+        """Prepare this shard's part of a transaction."""
         prepare = replication_pb2.PrepareCommand(
             transaction=named(txn), anchor=anchor, participants=participants, part=part
         )
@@ -79,7 +79,7 @@ class Machine:
         request: RequestId | None = None,
         response: bytes = b"",
     ) -> object:
-        """A decision, in the anchor's log."""
+        """Apply the decision of a transaction that is anchored on this shard."""
         decide = replication_pb2.DecideCommand(
             transaction=named(txn), commit=commit, succeeded=succeeded, response=response
         )
@@ -88,28 +88,28 @@ class Machine:
     def resolve(
         self, txn: Txn, commit: bool = True, succeeded: bool = True, committed_at: int = NOW, hlc: int = NOW
     ) -> object:
-        """The end, in a participant's log."""
+        """Apply the outcome of a transaction in which this shard is a participant."""
         resolve = replication_pb2.ResolveCommand(
             transaction=named(txn), commit=commit, succeeded=succeeded, committed_at=committed_at
         )
         return self.do(Command(resolve=resolve), hlc)
 
     def forget(self, *txns: Txn) -> object:
-        """Decisions that all have applied."""
+        """Mark commit decisions as resolved on all participants."""
         return self.do(Command(forget=replication_pb2.ForgetCommand(transactions=map(named, txns))))
 
     def rows(self) -> list[tuple[bytes, bytes]]:
-        """Everything that a flush, or a snapshot, of this one holds."""
+        """Return all rows that a flush or a snapshot would contain."""
         self.before_freeze()
         return list(self.table.scan(b"", None))
 
     def value(self, key: bytes = b"k") -> bytes | None:
-        """What a reader sees."""
+        """Return the key's value, or None if the key is missing or deleted."""
         version = self.version(key)
         return version.value if version else None
 
     def reloaded(self) -> Machine:
-        """Another machine with what a flush, or a snapshot, of this one holds."""
+        """Return a new machine loaded from this machine's rows, as after a restart or a snapshot."""
         other = Machine()
         other.store.commit({0: self.rows()})
         other.reload()
@@ -125,7 +125,7 @@ def eventual(
     node: str = "b",
     incarnation: int = 1,
 ) -> EventualWrite:
-    """An eventual write; None deletes. With its base at 99 it has seen everything."""
+    """Return an eventual put, or a delete if `value` is None. The default base has seen every entry."""
     return EventualWrite(
         node=node,
         incarnation=incarnation,
@@ -139,40 +139,40 @@ def eventual(
 
 
 def txn(number: int, start: int | None = None) -> Txn:
-    """A transaction; without a start it is as old as its number is small."""
+    """Return a transaction id. By default it starts at `number`, so lower numbers are older."""
     return Txn(number if start is None else start, b"%016d" % number)
 
 
-def named(one: Txn) -> two_phase_commit_pb2.TransactionId:
-    """As a message names it."""
-    return two_phase_commit_pb2.TransactionId(start=one.start, id=one.id)
+def named(txn_id: Txn) -> two_phase_commit_pb2.TransactionId:
+    """Convert a transaction id to its protobuf form."""
+    return two_phase_commit_pb2.TransactionId(start=txn_id.start, id=txn_id.id)
 
 
 def put(key: bytes = b"k", value: bytes = b"t") -> Operation:
-    """An operation of a transaction."""
+    """Return a put operation for a transaction."""
     return Operation(put=kv_pb2.PutRequest(key=key, value=value))
 
 
 def delete(key: bytes = b"k") -> Operation:
-    """An operation of a transaction."""
+    """Return a delete operation for a transaction."""
     return Operation(delete=kv_pb2.DeleteRequest(key=key))
 
 
 def get(key: bytes = b"k") -> Operation:
-    """An operation of a transaction."""
+    """Return a get operation for a transaction."""
     return Operation(get=kv_pb2.GetRequest(key=key))
 
 
 def ranged(prefix: bytes, limit: int = 0, keys_only: bool = False) -> Operation:
-    """An operation of a transaction."""
+    """Return a range operation for a transaction."""
     return Operation(range=kv_pb2.RangeRequest(prefix=prefix, limit=limit, keys_only=keys_only))
 
 
 def part(*then: Operation, compare: Sequence[Compare] = (), otherwise: Sequence[Operation] = ()) -> Part:
-    """What a shard has to do."""
+    """Return one shard's part of a transaction."""
     return Part(compare=compare, then=then, otherwise=otherwise)
 
 
 def request(session: bytes, sequence: int, acknowledged: int = 0, started: int = NOW) -> RequestId:
-    """A client's name for a request."""
+    """Return a request id."""
     return RequestId(session=session, sequence=sequence, acknowledged=acknowledged, started=started)

@@ -8,7 +8,7 @@ from typing import Any
 
 
 def count_steps(work: Callable[[], object]) -> int:
-    """Call `work`, and return how many lines, calls and returns the interpreter executed. Compiled code is not counted."""
+    """Call `work` and return how many lines, calls and returns it executed, excluding compiled code."""
     steps = 0
 
     def trace(*_: object) -> Any:

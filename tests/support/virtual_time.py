@@ -10,7 +10,10 @@ from tests.sim.loop import run
 
 
 def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Make a coroutine function a test whose sleeps and timeouts are exact and cost no real time. It cannot use sockets."""
+    """Decorate an async test to run in virtual time, where sleeps are exact and instant.
+
+    The test cannot use sockets.
+    """
 
     @functools.wraps(test)
     def wrapper(**fixtures: Any) -> None:

@@ -1,8 +1,9 @@
-"""Backups under faults: each file is the cluster at one moment (invariant 26).
+"""Workload that takes backups under faults and checks that each is a consistent snapshot (invariant 26).
 
-Every invariant of the transactions holds inside the file, the bank's sum among them. And one client writes a chain of keys over
-all shards, each when the one before was acknowledged: a file has a beginning of it, without a gap, and no shorter than was
-acknowledged when it was asked for. Some of the files are also verified, restored, damaged and exported (`backup_files`).
+Every invariant of the transaction workloads, such as the bank's total, must hold inside each backup. In
+addition, one client writes a chain of keys across all shards, each after the previous one was acknowledged. A
+backup must contain a gapless prefix of the chain that includes every key acknowledged before the backup
+began. Some backups are also verified, restored, corrupted and exported (see `backup_files`).
 """
 
 from __future__ import annotations
@@ -37,14 +38,14 @@ from tests.sim.world import World
 
 CHAIN = b"chain"
 RESTORE_INTERVAL_S = 1.0
-RISKY_PLACES = ("becomes leader", "before freezing")
-"""A node's state is incomplete for about a millisecond after these, which backups at random times would rarely meet."""
+RISKY_CRASH_POINTS = ("becomes leader", "before freezing")
+"""Crash points that leave a node's state incomplete for about 1 ms, which random timing would miss."""
 CLOCK_STROBE_MS_MAX = 60_000
-"""A clock may be so far off for a moment without being seen."""
+"""The largest transient clock error that the check of a backup's timestamp tolerates."""
 
 
 def backup_stub(world: World, node: str) -> Any:
-    """`Backup` of one node."""
+    """Return a stub for the `Backup` service of a node."""
     channel: Any = SimulatedChannel(
         world.network, world.network.endpoint("backup"), node, world.config.cluster.members[node]
     )
@@ -52,7 +53,7 @@ def backup_stub(world: World, node: str) -> Any:
 
 
 async def read_backup(stub: Any, begun: backup_pb2.BeginBackupResponse) -> BackupFile:
-    """All of one that has begun, which is ended. Raises `grpc.RpcError`."""
+    """Read all chunks of a started backup and end it. Raise `grpc.RpcError` on failure."""
     return BackupFile(io.BytesIO(await _read_bytes(stub, begun)))
 
 
@@ -73,7 +74,7 @@ async def _read_bytes(stub: Any, begun: backup_pb2.BeginBackupResponse) -> bytes
 
 
 def contents(chunks: Iterable[backup_pb2.BackupChunk]) -> dict[bytes, Seen]:
-    """By key."""
+    """Return the value, revision and version of each key in the chunks."""
     columns = (
         zip(chunk.keys, chunk.values, chunk.revisions, chunk.versions, strict=True) for chunk in chunks
     )
@@ -81,7 +82,7 @@ def contents(chunks: Iterable[backup_pb2.BackupChunk]) -> dict[bytes, Seen]:
 
 
 class Backups:
-    """Of one run."""
+    """A workload that writes the chain of keys, takes backups and checks them."""
 
     def __init__(self, world: World, transactions: TransactionWorkload, pause_s_mean: float) -> None:
         self._world = world
@@ -96,19 +97,21 @@ class Backups:
         """The backups that were verified and restored."""
         self._restore_at = 0.0
         self._stubs: dict[str, Any] = {}
-        self._aims_at = 0.0
-        """The time from which the next risky place starts a backup."""
+        self._next_targeted_at = 0.0
+        """The earliest time at which reaching a risky crash point starts another backup."""
         self.session_token = b""
         """The token of the chain's last write."""
 
     def start(self) -> None:
-        """Begins to write, and to take backups."""
+        """Start writing the chain and taking backups."""
         self._stubs = {name: backup_stub(self._world, name) for name in self._world.nodes}
-        self._tasks = [self._world.loop.create_task(work) for work in (self._write_chain(), self._take_all())]
-        self._world.places.on_reached = self._on_place
+        self._tasks = [
+            self._world.loop.create_task(work) for work in (self._write_chain(), self._take_backups())
+        ]
+        self._world.places.on_reached = self._on_crash_point
 
     async def stop(self) -> None:
-        """Waits for the last answers."""
+        """Stop the workload and wait for the requests in flight."""
         self._running = False
         for task in self._tasks:
             await task
@@ -120,7 +123,7 @@ class Backups:
                 request = kv_pb2.PutRequest(
                     key=self._chain + b"%d" % self._acknowledged, value=b"link %d" % attempt
                 )
-                # The first attempt may be refused for its request id, which only a second attempt renews.
+                # The first attempt may be rejected for its request id, and only a retry renews the id.
                 self.session_token = (await client.write(request, 0.5, 2)).served.session
                 self._acknowledged += 1
                 self._world.counts["links of the chain"] += 1
@@ -128,14 +131,14 @@ class Backups:
                 client.move()
             await self._world.sleep(self._rng.choice((0.0, 0.0, 0.2 * self._world.think_time_factor)))
 
-    async def _take_all(self) -> None:
+    async def _take_backups(self) -> None:
         while self._running:
             await self._world.sleep(self._rng.expovariate(1 / self._pause_s_mean))
             await self._try(self._rng.choice([sim.name for sim in self._world.nodes.values() if sim.belongs]))
 
-    def _on_place(self, sim: SimNode | None, place: str) -> None:
-        if place in RISKY_PLACES and sim is not None and self._world.loop.now >= self._aims_at:
-            self._aims_at = self._world.loop.now + self._pause_s_mean
+    def _on_crash_point(self, sim: SimNode | None, place: str) -> None:
+        if place in RISKY_CRASH_POINTS and sim is not None and self._world.loop.now >= self._next_targeted_at:
+            self._next_targeted_at = self._world.loop.now + self._pause_s_mean
             self._world.outside(0.0, self._start_one, sim.name)
 
     def _start_one(self, node: str) -> None:
@@ -176,7 +179,7 @@ class Backups:
         if chain != list(range(len(chain))) or not before <= len(chain) <= after:
             self._world.violate(
                 "a backup is one moment",
-                f"{len(chain)} links, the last {chain[-5:]}; not {before} to {after}",
+                f"{len(chain)} keys of the chain, ending in {chain[-5:]}; expected {before} to {after} keys",
             )
         for invariant in self._transactions.invariants:
             if any(key in found for key in invariant.keys):
@@ -189,7 +192,10 @@ class Backups:
             self._check_file(data)
 
     def _check_file(self, data: bytes) -> None:
-        """Restore the file, and a damaged copy if that verifies, with any number of shards and at any date."""
+        """Check restore and export of a backup, with a random shard count and a wrong wall clock.
+
+        A corrupted copy that passes verification must restore correctly too.
+        """
         world = self._world
         rng = self._rng
         rows = rows_of(data)

@@ -1,9 +1,9 @@
-"""How a cluster comes to be, and what it takes to lose it: all nodes begin with empty data directories, come when they like,
-and found their cluster themselves; directories are wiped, and old copies of them come back (`directories`).
+"""Scenario that bootstraps a cluster from empty data directories and then loses some of them.
 
-Owns: the phases of such a run, and what may be demanded of it: whoever has the majority of the original directories goes on;
-who has less decides nothing; an old copy ends. Never: has clients that ask for more than strong operations, whose answers tell
-whether anything acknowledged was forgotten.
+Nodes start at random times and bootstrap the cluster themselves. The nemesis wipes data directories and
+restores stale copies (see `directories`). The scenario checks that a majority of the original data
+directories makes progress, that a minority commits nothing, and that a node with a stale data directory
+exits. Clients use only strong operations, whose history shows whether an acknowledged write was lost.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from tests.sim.trace import Trace
 from tests.sim.workload import Workload
 from tests.sim.world import World, log_to
 
-LATE_S = 8.0
-"""So late a node may be started for the first time."""
-TRIED_S = 1.0
-"""How long a minority is asked to decide something."""
+FIRST_START_S_MAX = 8.0
+"""The latest time at which a node starts for the first time."""
+MINORITY_WRITE_TIMEOUT_S = 1.0
+"""Timeout of a write to a shard that has no quorum."""
 
 
 class Founding:
-    """The phases of one run."""
+    """One run of the bootstrap scenario."""
 
     def __init__(
         self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()
@@ -59,12 +59,12 @@ class Founding:
         self.bound = 10.0 + KEEPALIVE_S + 4 * config.election.timeout_ms_max / 1000 + detection_s
 
     async def run(self) -> None:
-        """All phases."""
+        """Run with faults, then heal in stages and check liveness and safety."""
         world = self.world
         log_to(world)
         for sim in world.nodes.values():
             late = self.rng.random() < 0.2
-            world.outside(self.rng.uniform(0.0, LATE_S if late else 0.3), sim.start)
+            world.outside(self.rng.uniform(0.0, FIRST_START_S_MAX if late else 0.3), sim.start)
         self.workload.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.rng.uniform(4.0, 12.0))
@@ -74,12 +74,12 @@ class Founding:
         for dead in (self.rng.sample(names, self.rng.randint(0, (len(names) - 1) // 2)), []):
             if not world.violations:
                 self._heal(dead)
-                await self._demand(dead)
+                await self._check_quorum(dead)
         if not world.violations:
             await self.faults.directories.copy(world.nodes[self.rng.choice(names)])
             self._heal([])
             await self.faults.directories.bring_copy_back()
-            await self._demand([])
+            await self._check_quorum([])
         await self.workload.stop()
         if not world.violations:
             await self._settle()
@@ -87,22 +87,22 @@ class Founding:
             self._check_end()
 
     def _heal(self, dead: Sequence[NodeName]) -> None:
-        """Everybody else runs, with whatever directory there is."""
+        """Heal all faults and start every node that is not in `dead`, with its current data directory."""
         self.world.note("", f"healed; dead: {dead}")
         self.faults.heal(dead)
         for name, sim in self.world.nodes.items():
             if name not in dead:
                 sim.start()
 
-    # ---- who may decide ---------------------------------------------------------------------------------------------
+    # ---- quorum checks -----------------------------------------------------------------------------------
 
     def _map(self) -> ClusterMap | None:
-        """What the nodes that run know of the cluster; None: there is none, as far as they know."""
+        """Return the newest cluster map among the running nodes, or None if no node has one."""
         maps = [sim.node.map for sim in self.world.live() if sim.node is not None]
-        return max(maps, key=lambda one: one.epoch, default=None)
+        return max(maps, key=lambda cluster_map: cluster_map.epoch, default=None)
 
     def _originals(self, known: ClusterMap, dead: Sequence[NodeName]) -> list[NodeName]:
-        """Members that live, and have the data directory that they were members with."""
+        """Return the live members that still have the data directory with which they joined."""
         nodes = self.world.nodes
         uids = {
             name: f"{name}-disk{sim.disks}"
@@ -111,8 +111,8 @@ class Founding:
         }
         return [member.name for member in known.members if uids.get(member.name) == member.uid]
 
-    async def _demand(self, dead: Sequence[NodeName]) -> None:
-        """A majority of the original directories goes on within the bound; less than that decides nothing."""
+    async def _check_quorum(self, dead: Sequence[NodeName]) -> None:
+        """Require progress if the original data directories form a majority, and no commits otherwise."""
         world = self.world
         until = self.loop.now + self.bound
         while (known := self._map()) is None and self.loop.now < until:
@@ -120,7 +120,8 @@ class Founding:
         if known is None:
             if not dead:
                 world.violate(
-                    "a cluster is founded when all of its nodes are there", f"{self.bound} s after they came"
+                    "a cluster is founded when all of its nodes are there",
+                    f"no cluster {self.bound} s after all nodes started",
                 )
             return
         world.counts["clusters founded"] += 1
@@ -133,29 +134,29 @@ class Founding:
         world.counts["minorities"] += 1
         for shard, has_majority in enumerate(shards):
             if not has_majority:
-                await self._demand_silence(shard, originals, known.shards[shard].now.voters)
+                await self._check_no_commit(shard, originals, known.shards[shard].now.voters)
 
-    async def _demand_silence(
+    async def _check_no_commit(
         self, shard: Shard, originals: Sequence[NodeName], voters: Sequence[NodeName]
     ) -> None:
         endpoint = self.world.network.endpoint("minority")
         request = write_to(shard, self.world.config.cluster.shards)
         for name in self.world.nodes:
             try:
-                answer = await endpoint.forward(name, request, TRIED_S, 0)
+                answer = await endpoint.forward(name, request, MINORITY_WRITE_TIMEOUT_S, 0)
             except (KvnodeError, PeerUnreachable):
                 continue
-            # (Whoever was to stay dead may have been about to start.)
+            # A node that should have stayed down may already have been scheduled to start.
             living = [name for name, sim in self.world.nodes.items() if sim.up and not sim.lost]
             if not _is_majority(living, voters):
                 self.world.violate(
-                    "a minority decides nothing", f"{originals} took a write of shard {shard}: {answer}"
+                    "a minority decides nothing", f"{originals} accepted a write to shard {shard}: {answer}"
                 )
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- final checks ------------------------------------------------------------------------------------
 
     async def _settle(self) -> None:
-        """Who can agree does, and no old copy goes on."""
+        """Wait until the replicas converge, given a quorum, and all nodes with stale data have exited."""
         world = self.world
         until = self.loop.now + self.bound
         known = self._map()
@@ -163,16 +164,18 @@ class Founding:
         for name, sim in world.nodes.items():
             sim.lost = sim.lost or name not in originals
         while self.loop.now < until and not world.violations:
-            going_on = [name for name, sim in world.nodes.items() if sim.is_copy and sim.up]
+            stale_running = [name for name, sim in world.nodes.items() if sim.is_copy and sim.up]
             stuck = known is None or not all(
                 _is_majority(originals, shard.now.voters) for shard in known.shards
             )
             different = "" if stuck else disagreement(world)
-            if not going_on and not different:
+            if not stale_running and not different:
                 return
             await world.sleep(0.1)
-        if going_on and originals:
-            world.violate("an old copy of a data directory ends its node", f"{going_on} run still")
+        if stale_running and originals:
+            world.violate(
+                "an old copy of a data directory ends its node", f"{stale_running} are still running"
+            )
         if different:
             world.violate("agreement once all are healed", different)
 
@@ -197,5 +200,5 @@ class Founding:
             world.violate(violation.rule, violation.message)
 
 
-def _is_majority(names: Collection[NodeName], of: Collection[NodeName]) -> bool:
-    return 2 * sum(name in names for name in of) > len(of)
+def _is_majority(names: Collection[NodeName], voters: Collection[NodeName]) -> bool:
+    return 2 * sum(name in names for name in voters) > len(voters)

@@ -1,9 +1,8 @@
-"""Sums under faults: whoever was told that something was added finds it in the sum, once.
+"""Workload that checks that every acknowledged increment is counted exactly once under faults.
 
-Each addition to a counter is a power of four of its own, so the sum says of each how often it took effect: a digit 1 is once, a
-digit 2 would be twice. Strong and eventual ones, in calls of their own and in transactions over shards, add to the same keys.
-
-Owns: who adds what, what each was told, and the check at the end.
+Each increment of a counter adds a different power of four, so each base-4 digit of the sum shows how often
+that increment took effect. Strong increments, eventual increments and cross-shard transactions all add to the
+same keys.
 """
 
 from __future__ import annotations
@@ -20,32 +19,32 @@ from tests.sim.world import World
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
-PLACES = 31
-"""Powers of four in a number of 63 bits."""
+DIGITS = 31
+"""The number of base-4 digits that fit in 63 bits."""
 KEYS_AT_ONCE = 2
 
 
 @dataclass
 class Addition:
-    """What was asked for, and what is known of it."""
+    """One increment and its known outcome."""
 
     key: bytes
-    place: int
+    digit: int
     how: str
     counts: bool | None = None
-    """Whether it took effect; None: nobody said."""
+    """True if the increment took effect, False if it definitely did not, and None if unknown."""
 
     @property
     def by(self) -> int:
-        """The power of four."""
-        return int(4**self.place)
+        """The amount added, which is a power of four."""
+        return int(4**self.digit)
 
 
 class SumWorkload:
-    """Clients that add."""
+    """A workload whose clients increment counters and that checks the final sums."""
 
     def __init__(self, world: World, clients: int) -> None:
-        """`clients`: how many; 0: nothing is added."""
+        """Create a workload with `clients` concurrent clients. With 0 clients it does nothing."""
         self.world = world
         self.additions: list[Addition] = []
         self._rng = world.loop.random("sums")
@@ -53,10 +52,10 @@ class SumWorkload:
         self._running = True
         self._tasks = 0
         self._next: dict[int, tuple[int, int]] = dict.fromkeys(range(KEYS_AT_ONCE), (0, 0))
-        """For each counter in use: which one it is, and the next place in it."""
+        """For each counter slot, the number of its current key and that key's next unused digit."""
 
     def start(self) -> None:
-        """Begins to add."""
+        """Start the clients."""
         for number in range(self._clients):
             self._tasks += 1
             name = f"a{number + 1}"
@@ -69,15 +68,15 @@ class SumWorkload:
         self._tasks -= 1
 
     async def stop(self) -> None:
-        """Adds nothing new, and waits for the last answers."""
+        """Stop the clients and wait for the requests in flight."""
         self._running = False
         while self._tasks and not self.world.violations:
             await self.world.sleep(0.1)
 
     def _new(self, counter: int, how: str) -> Addition:
-        which, place = self._next[counter]
-        self._next[counter] = (which, place + 1) if place + 1 < PLACES else (which + 1, 0)
-        self.additions.append(Addition(b"%sadded%d.%d" % (self.world.namespace, counter, which), place, how))
+        which, digit = self._next[counter]
+        self._next[counter] = (which, digit + 1) if digit + 1 < DIGITS else (which + 1, 0)
+        self.additions.append(Addition(b"%sadded%d.%d" % (self.world.namespace, counter, which), digit, how))
         return self.additions[-1]
 
     async def _run(self, client: Client) -> None:
@@ -89,47 +88,51 @@ class SumWorkload:
             what = rng.random()
             timeout = rng.choice((0.05, 0.5, 2.0))
             if what < 0.4:
-                one = self._new(rng.randrange(KEYS_AT_ONCE), "strong")
-                request = kv_pb2.IncrementRequest(key=one.key, by=one.by)
-                await self._conclude([one], client.write(request, timeout, rng.choice((1, 2, 5))))
+                addition = self._new(rng.randrange(KEYS_AT_ONCE), "strong")
+                request = kv_pb2.IncrementRequest(key=addition.key, by=addition.by)
+                await self._record_outcome([addition], client.write(request, timeout, rng.choice((1, 2, 5))))
             elif what < 0.8:
-                one = self._new(rng.randrange(KEYS_AT_ONCE), "eventual")
+                addition = self._new(rng.randrange(KEYS_AT_ONCE), "eventual")
                 acks = rng.choice((0, 0, 1, 2))
-                request = kv_pb2.IncrementRequest(key=one.key, by=one.by, consistency=EVENTUAL, acks=acks)
-                await self._conclude([one], client.ask(request, timeout))
+                request = kv_pb2.IncrementRequest(
+                    key=addition.key, by=addition.by, consistency=EVENTUAL, acks=acks
+                )
+                await self._record_outcome([addition], client.ask(request, timeout))
             else:
                 both = [self._new(counter, "transaction") for counter in range(KEYS_AT_ONCE)]
                 txn = kv_pb2.TxnRequest()
-                for one in both:
-                    txn.then.add(increment=kv_pb2.IncrementRequest(key=one.key, by=one.by))
-                await self._conclude(both, client.write(txn, timeout, rng.choice((1, 2, 5))))
+                for addition in both:
+                    txn.then.add(increment=kv_pb2.IncrementRequest(key=addition.key, by=addition.by))
+                await self._record_outcome(both, client.write(txn, timeout, rng.choice((1, 2, 5))))
 
-    async def _conclude(self, asked: Sequence[Addition], attempt: Any) -> None:
+    async def _record_outcome(self, additions: Sequence[Addition], attempt: Any) -> None:
         counts: bool | None = True
         try:
             await attempt
         except KvnodeError as error:
             counts = False if error.definite else None
-        for one in asked:
-            one.counts = counts
-            self.world.counts[f"additions, {one.how}: {counts}"] += 1
+        for addition in additions:
+            addition.counts = counts
+            self.world.counts[f"additions, {addition.how}: {counts}"] += 1
 
     async def check(self) -> None:
-        """All are healed and agree: each counter holds what was added."""
+        """Check each counter against the recorded increments. Call this after the cluster has converged."""
         endpoint = self.world.network.endpoint("sums")
         digits: dict[bytes, int] = {}
-        for key in dict.fromkeys(one.key for one in self.additions):
+        for key in dict.fromkeys(addition.key for addition in self.additions):
             number = await self._read(endpoint, key)
             if number is None:
                 return
             digits[key] = number
         has_lost_disk = any(sim.lost for sim in self.world.nodes.values())
-        for one in self.additions:
-            is_in_doubt = one.counts is None or (one.counts and one.how == "eventual" and has_lost_disk)
-            times = digits[one.key] // one.by % 4
-            if times not in ((0, 1) if is_in_doubt else (int(bool(one.counts)),)):
-                self.world.violate("each addition counts once", f"{one} counted {times} times")
-        pairs = [one for one in self.additions if one.how == "transaction"]
+        for addition in self.additions:
+            is_in_doubt = addition.counts is None or (
+                addition.counts and addition.how == "eventual" and has_lost_disk
+            )
+            times = digits[addition.key] // addition.by % 4
+            if times not in ((0, 1) if is_in_doubt else (int(bool(addition.counts)),)):
+                self.world.violate("each addition counts once", f"{addition} counted {times} times")
+        pairs = [addition for addition in self.additions if addition.how == "transaction"]
         for first, second in zip(pairs[::KEYS_AT_ONCE], pairs[1::KEYS_AT_ONCE], strict=True):
             if digits[first.key] // first.by % 4 != digits[second.key] // second.by % 4:
                 self.world.violate("a transaction adds to all its keys or to none", f"{first} and {second}")
@@ -144,5 +147,5 @@ class SumWorkload:
             except (KvnodeError, PeerUnreachable) as error:
                 last = error
                 await self.world.sleep(0.2)
-        self.world.violate("progress", f"nobody reads {key!r}: {last}")
+        self.world.violate("progress", f"no node could read {key!r}: {last}")
         return None

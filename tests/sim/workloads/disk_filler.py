@@ -1,4 +1,4 @@
-"""A client that fills small disks and empties them again, so that the other workloads meet full stores (invariant 31)."""
+"""Workload that fills and empties small disks, so that other workloads see full stores (invariant 31)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ KEYS_MAX = 80
 
 
 class Hoarder:
-    """The workload. The disks stay small until the faults are healed."""
+    """A client that writes until a store is full and then deletes its keys.
+
+    The disks stay small until the faults are healed.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -23,7 +26,7 @@ class Hoarder:
         self._is_running = True
 
     def start(self) -> None:
-        """Make the disks small, and start to write."""
+        """Shrink the disks and start writing."""
         storage = self._world.config.storage
         fixed_bytes = 2 * storage.segment_size_bytes + storage.ballast_size_bytes
         for sim in self._world.nodes.values():
@@ -31,7 +34,7 @@ class Hoarder:
         self._task = self._world.loop.create_task(self._run(), name="hoarder")
 
     async def stop(self) -> None:
-        """Wait for the last answer."""
+        """Stop the client and wait for the current round to finish."""
         self._is_running = False
         await self._task
 

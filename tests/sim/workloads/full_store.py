@@ -1,4 +1,4 @@
-"""The scenario `space`: clients fill small disks with keys under faults, and the store must then be emptied (invariant 31)."""
+"""The `space` scenario: clients fill small disks under faults, and deletes must still work (invariant 31)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REJECTIONS = 20
 
 
 class Filling:
-    """The phases of one run."""
+    """One run of the `space` scenario."""
 
     def __init__(
         self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()
@@ -44,10 +44,10 @@ class Filling:
         self._endpoint = self.world.network.endpoint("filler")
         self._keys: list[bytes] = []
         self._eventual_writers = rng.choice((0, 1, 2))
-        """The number of writers that send eventual puts, which nodes also accept while they are cut off."""
+        """The number of writers that send eventual puts, which even a partitioned node accepts."""
 
     async def run(self) -> None:
-        """Fill, heal, empty, and require progress and agreement."""
+        """Fill the disks, heal the faults, delete all keys, and check liveness and convergence."""
         world = self.world
         log_to(world)
         self._limit_disks()
@@ -73,7 +73,7 @@ class Filling:
         for name, capacity_bytes in self._capacities.items():
             self.world.nodes[name].limit_disk(capacity_bytes)
 
-    async def _ask(self, request: Any) -> Exception | None:
+    async def _send(self, request: Any) -> Exception | None:
         try:
             await self._endpoint.forward(self.rng.choice(list(self.world.nodes)), request, 2.0, 0)
         except (KvnodeError, PeerUnreachable) as error:
@@ -89,7 +89,7 @@ class Filling:
             request = kv_pb2.PutRequest(key=key, value=key.ljust(self.rng.randint(1, 6) * KIB))
             if writer < self._eventual_writers:
                 request.consistency = kv_pb2.CONSISTENCY_EVENTUAL
-            error = await self._ask(request)
+            error = await self._send(request)
             if isinstance(error, NoSpace):
                 self.world.counts["writes rejected by a full store"] += 1
                 rejections += 1
@@ -100,6 +100,6 @@ class Filling:
     async def _empty(self, keys: list[bytes]) -> None:
         for key in keys:
             until = self.loop.now + self._bound
-            while not self.world.violations and (error := await self._ask(kv_pb2.DeleteRequest(key=key))):
+            while not self.world.violations and (error := await self._send(kv_pb2.DeleteRequest(key=key))):
                 if self.loop.now > until:
                     self.world.violate("a full store can be emptied", f"delete of {key!r}: {error!r}")

@@ -1,6 +1,6 @@
-"""Many clients at one key, in a cluster that has been through faults and is well again: all succeed, and each gets its share.
+"""Fairness check for SDK transactions that contend for one key.
 
-Owns: the clients, who ask through the SDK, and the bounds. Never: breaks anything.
+The check runs after all faults are healed. Every transaction must succeed, and no client may starve.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ CLIENTS = 5
 TIME_S = 2.0
 TIMEOUT_S = 5.0
 SHARE_MIN = 0.8
-"""Of the luckiest client's transactions, what the unluckiest one has at least."""
+"""The minimum ratio of the slowest client's commits to the fastest client's."""
 KEY = b"hot"
 
 
 async def check_hot_key(world: World) -> None:
-    """Each client counts, as often as it can: it reads the number, and writes the next one, with a note on another shard."""
+    """Run clients that increment one key in cross-shard transactions, and check fairness and the total."""
     counts = await asyncio.gather(*(_count(world, f"h{number + 1}") for number in range(CLIENTS)))
     world.counts["transactions of a hot key"] += sum(counts)
     if min(counts) < SHARE_MIN * max(counts) - 1:
@@ -29,7 +29,7 @@ async def check_hot_key(world: World) -> None:
     last = SdkClient(world, "hot", world.loop.random("client hot"))
     found = await last.told(last.kv.get(KEY), TIMEOUT_S, "the sum")
     if found is None or int(found.value) != sum(counts):
-        world.violate("each transaction counts once", f"{counts} transactions have left {found}")
+        world.violate("each transaction counts once", f"the clients committed {counts}, the key is {found}")
     await last.kv.close()
 
 

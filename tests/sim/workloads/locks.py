@@ -1,7 +1,8 @@
-"""Locks, leases and keys that expire, under faults, through the SDK (invariants 19 and 20).
+"""Workload that uses locks, leases and expiring keys through the SDK under faults (invariants 19 and 20).
 
-Each holder is a process with a clock of its own, which is paused, cut off and killed. Owns what they do, and the checks:
-against the witness's list of writes, against each other, and against a resource that takes fencing tokens.
+Each client is a simulated process with its own clock, and is paused, partitioned and killed at random. The
+workload checks the clients against each other, against the invariant checker's list of writes, and against a
+resource that is protected by fencing tokens.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ TTL_S = 5.0
 LIMITS = {"mutex": 1, "pair": 2}
 NEVER_EARLY = "nothing expires early"
 TWO_HOLDERS = "no two lock holders"
-"""For a semaphore, the rule is that no more holders pass their check than its limit."""
+"""For a semaphore, the number of clients that pass their ownership check must not exceed its limit."""
 STEP_MS_MAX = 501
 
 
 class Holders:
-    """Processes that hold things."""
+    """A workload of client processes that hold locks, leases and keys with a TTL."""
 
     def __init__(self, world: World, clients: int) -> None:
-        """`clients`: how many live at a time."""
+        """Create a workload that keeps `clients` processes alive at a time."""
         self._world = world
         self._clients = clients
         self._rng = world.loop.random("holders")
@@ -39,32 +40,35 @@ class Holders:
         self._inside: dict[AsyncLock, tuple[str, Group]] = {}
         self._leases: dict[bytes, tuple[AsyncLease | AsyncLock, Group]] = {}
         self._not_before: dict[bytes, float] = {}
-        """Both by the value that was put: whose lease it has, or the true time until which it must stay."""
-        self._thrown_out: set[bytes] = set()
+        """Maps a value with a TTL to its earliest valid expiry in true time.
+
+        `_leases` is also keyed by value.
+        """
+        self._evicted_waiters: set[bytes] = set()
         self.fencing_token = 0
-        """The last one of the mutex."""
+        """The latest fencing token of the mutex."""
         self._fence = 0
         self._fenced_key = world.namespace + b"fenced"
         if clients:
             world.witness.on_written.append(self._on_written)
-            world.witness.on_replica = self._watch_age
+            world.witness.on_replica = self._check_lease_time
 
     def inherit(self, ttls: Mapping[bytes, float]) -> None:
-        """Take over the keys of a lost cluster. `ttls` has the seconds that were left to each, by its value."""
+        """Track the keys restored from a lost cluster. `ttls` maps each value to its remaining seconds."""
         drift = self._world.config.clock.drift_max
         self._not_before.update({value: ttl / (1 + drift) for value, ttl in ttls.items()})
 
     def start(self) -> None:
-        """Begins."""
+        """Start the client processes and their nemesis."""
         self._groups = [self._process() for _ in range(self._clients)]
         if self._groups:
-            self._troubling = self._world.loop.create_task(self._trouble(), name="trouble of holders")
+            self._nemesis = self._world.loop.create_task(self._run_nemesis(), name="trouble of holders")
 
     async def stop(self, within: float) -> None:
-        """All are healed, and all holders die: what they had goes."""
+        """Kill all clients and check that their keys and leases expire. Call this after healing."""
         if not self._groups:
             return
-        self._troubling.cancel()
+        self._nemesis.cancel()
         for group in self._groups:
             self._kill(group)
         world = self._world
@@ -81,7 +85,7 @@ class Holders:
                 return
             await world.sleep(0.5)
 
-    # ---- processes --------------------------------------------------------------------------------------------------
+    # ---- client processes --------------------------------------------------------------------------------
 
     def _process(self) -> Group:
         world = self._world
@@ -96,7 +100,7 @@ class Holders:
         group.kill()
         self._world.network.crash(group.name)
 
-    async def _trouble(self) -> None:
+    async def _run_nemesis(self) -> None:
         world = self._world
         rng = self._rng
         while True:
@@ -137,7 +141,7 @@ class Holders:
             self._not_before[value] = world.loop.now + ttl / (1 + world.config.clock.drift_max)
         return value
 
-    # ---- what they do -----------------------------------------------------------------------------------------------
+    # ---- client operations -------------------------------------------------------------------------------
 
     async def _lock(self, client: SdkClient) -> None:
         kv = client.kv
@@ -189,13 +193,12 @@ class Holders:
                 timeout=1,
             )
         else:
-            others = [
-                Key(f"ttl/{number}").value != "" for number in range(20)
-            ]  # (They are locked meanwhile.)
+            # The compares lock all of these keys while the transaction is prepared.
+            others = [Key(f"ttl/{number}").value != "" for number in range(20)]
             puts = [Put(key, self._value(ttl=ttl), ttl=ttl) for key in (first, second)]
             await kv.txn().if_(*others).then(*puts).run(timeout=1)
 
-    # ---- the checks -------------------------------------------------------------------------------------------------
+    # ---- checks ------------------------------------------------------------------------------------------
 
     def _on_acquired(self, name: str, lock: AsyncLock) -> None:
         world = self._world
@@ -205,8 +208,8 @@ class Holders:
             for other, (of, group) in self._inside.items()
             if of == name and _is_sure(other, group)
         ]
-        if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
-            world.violate(TWO_HOLDERS, f"{name}: {lock.token} beside {sure}")
+        if len(sure) >= LIMITS[name] or lock.held().key in self._evicted_waiters:
+            world.violate(TWO_HOLDERS, f"{name}: acquired with token {lock.token} while {sure} hold it")
         if name == "mutex":
             if lock.token <= self.fencing_token:
                 world.violate("fencing tokens grow", f"{lock.token} after {self.fencing_token}")
@@ -225,7 +228,7 @@ class Holders:
             and written.key.startswith(b"lock/")
             and written.kind == "delete"
         ):
-            self._thrown_out.add(written.key)
+            self._evicted_waiters.add(written.key)
         elif cause in (kv_pb2.EVENT_CAUSE_EXPIRED, kv_pb2.EVENT_CAUSE_REVOKED):
             world.counts[
                 f"keys {'of leases ' * (before in self._leases)}{kv_pb2.EventCause.Name(cause)[12:].lower()}"
@@ -237,10 +240,11 @@ class Holders:
         if value not in self._leases:
             return self._world.loop.now < self._not_before.get(value, 1e9)
         holder, group = self._leases[value]
-        # A waiter may have had earlier tickets with the same value. It relies only on the one with which it holds the lock.
+        # A waiter may have had earlier lock keys with the same value. Only the key with which it holds the
+        # lock must not expire.
         return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.held().key == key)
 
-    def _watch_age(self, replica: Replica) -> None:
+    def _check_lease_time(self, replica: Replica) -> None:
         read = replica.lease_clock.read
         last = dict[Term, int]()
 
@@ -264,7 +268,7 @@ class Holders:
 
 
 def _is_sure(held: AsyncLock | AsyncLease, group: Group) -> bool:
-    """Whether its process would pass `check`, if it ran now."""
+    """Return True if the process would pass its ownership check if it ran now."""
     return not group.killed and group.run(
         held.owned if isinstance(held, AsyncLock) else lambda: not held.lost
     )

@@ -1,4 +1,4 @@
-"""A producer that appends to queues by sequential puts, also behind keys that were restored or imported (invariant 29)."""
+"""Workload that appends to queues with sequential puts, also after a restore or an import (invariant 29)."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ QUEUES = (b"queue{a}/", b"queue{b}/")
 
 
 class Queues:
-    """The workload. Names sort from the newest to the oldest."""
+    """A producer that checks the order of sequential keys. Newer keys sort before older ones."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.newest: dict[bytes, bytes] = {}
-        """The newest name that each queue has ever had."""
+        """The newest key that each queue has ever had."""
         self.is_waiting = False
-        """Whether the producer waits for an import, which would overwrite its keys."""
+        """True while the producer is paused for an import, which would overwrite its keys."""
         self._tag = world.namespace + b"item "
         self._is_running = True
 
@@ -31,7 +31,7 @@ class Queues:
         self._task = self._world.loop.create_task(self._produce(), name="producer")
 
     async def stop(self) -> None:
-        """Wait for the last answer."""
+        """Stop the producer and wait for its final puts."""
         self._is_running = False
         await self._task
 
@@ -45,7 +45,7 @@ class Queues:
                     await client.kv.put(
                         client.rng.choice(QUEUES), self._tag + b"%d" % number, sequential=True, timeout=1
                     )
-        for queue in QUEUES:  # An import may have ended only just now.
+        for queue in QUEUES:  # Write to each queue once more, in case an import has just finished.
             with contextlib.suppress(KvError):
                 await client.kv.put(queue, self._tag + b"last", sequential=True, timeout=1)
         await client.kv.close()

@@ -1,7 +1,7 @@
-"""Tokens that are revoked under faults while their holders read and write (invariant 27).
+"""Workload that revokes access tokens under faults while clients are using them (invariant 27).
 
-After a revocation the admin writes a secret. The secret must not reach the token's holder through a node that knows the new
-rules, nor by a strong read through a node that has missed them.
+After a revocation, the admin writes a secret. The revoked token must not read the secret through a node that
+has the new access rules, nor with a strong read through a node that has missed them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SESSION = kv_pb2.CONSISTENCY_SESSION
 
 
 class Token(NamedTuple):
-    """A token's id, and the metadata that present it."""
+    """An access token's id and the gRPC metadata that carries the token."""
 
     id: str
     metadata: Pairs
@@ -37,7 +37,7 @@ def _secret(token_id: str) -> str:
 
 
 def authenticate_sdk_clients(world: World) -> None:
-    """Found the cluster with a user who may write all keys, and make the SDK's clients present that user's token."""
+    """Bootstrap the cluster with a user who may write all keys, and give SDK clients that user's token."""
     token_id = "f" * 12
     world.sdk_token = _secret(token_id)
     digest = hashlib.sha256(world.sdk_token.encode()).digest()
@@ -95,7 +95,7 @@ class Admin:
 
 
 def session_ahead(session: bytes, revisions: int) -> bytes:
-    """Return a session token that makes a read wait for that many more log entries."""
+    """Return a session token that makes a read wait for `revisions` more log entries."""
     token = kv_pb2.SessionToken.FromString(session)
     for position in token.positions:
         position.revision += revisions
@@ -123,7 +123,7 @@ class Revocations:
         self._tasks = [self._world.loop.create_task(self._run()) for _ in range(3)]
 
     async def stop(self) -> None:
-        """Wait for the last answers."""
+        """Stop the workload and wait for the requests in flight."""
         self._running = False
         for task in self._tasks:
             await task
@@ -172,28 +172,31 @@ class Revocations:
                 untold += self._non_members()
                 writer = self._stubs[self._rng.choice(self._world.founders)]
                 await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
-                # A strong read consults a majority of its shard, so an informed node takes part unless too many are uninformed.
+                # A strong read contacts a majority of its shard. That majority includes a node with the new
+                # rules unless too many nodes have missed them.
                 config = self._world.config
-                is_promised = (
+                is_guaranteed = (
                     2 * len(uninformed) < config.cluster.replication_factor
                     and not config.election.leader_lease
                 )
                 strong = kv_pb2.GetRequest(key=key)
                 await asyncio.gather(
-                    *(self._read(name, strong, token, []) for name in uninformed if is_promised)
+                    *(self._read(name, strong, token, []) for name in uninformed if is_guaranteed)
                 )
         finally:
             await asyncio.gather(*reads)
 
     def _non_members(self) -> list[str]:
-        """Return the machines that are no members in some node's map. A change of the rules may not be sent to them."""
+        """Return the nodes that are missing from some node's cluster map and so may not get new rules."""
         maps = [sim.node.map for sim in self._world.nodes.values() if sim.node is not None]
-        return [name for name in self._stubs if any(member_of(one, name) is None for one in maps)]
+        return [
+            name for name in self._stubs if any(member_of(cluster_map, name) is None for cluster_map in maps)
+        ]
 
     async def _read(self, node: str, request: kv_pb2.GetRequest, token: Token, exempt: list[str]) -> None:
         with contextlib.suppress(grpc.RpcError):
             response = await self._stubs[node].Get(request, metadata=token.metadata, timeout=3)
-            # The simulated network forwards requests without the access epoch for which a real node rejects them.
-            is_judged = request.consistency == SESSION or response.served.node == node
-            if response.value.startswith(b"secret") and node not in exempt and is_judged:
+            # The simulated network forwards requests without the access epoch, which a real node checks.
+            is_checked = request.consistency == SESSION or response.served.node == node
+            if response.value.startswith(b"secret") and node not in exempt and is_checked:
                 self._world.violate(REVOKED_RIGHTS, f"{node} answered token {token.id}: {request}")

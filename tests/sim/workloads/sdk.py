@@ -1,8 +1,7 @@
-"""What applications do with the SDK: many operations of one client at once, batches, sessions, ranges, transactions; clients
-are closed under them, and callers leave.
+"""Workload that exercises the SDK with concurrent operations, batches, sessions, ranges and transactions.
 
-Owns: which runs have such clients, and their steps. Never: judges an answer by itself: histories, sessions and transactions are
-those of `workload` and `transactions`, with their checks.
+It also cancels operations and closes clients while requests are in flight. Results are recorded in the
+histories of `workload` and `transactions`, whose checkers verify them.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from .txn import Bank, Counters, Invariant, Transfer
 
 
 class SdkWorkload:
-    """The SDK's clients of a run: in half of the runs, about half of the clients."""
+    """A workload that replaces about half of the clients with SDK clients, in half of the runs."""
 
     def __init__(
         self,
@@ -62,7 +61,7 @@ class SdkWorkload:
         transactions.replace_clients(make)
 
     def start(self) -> None:
-        """Begins to ask."""
+        """Start the clients and their network nemesis."""
         for client in self._clients:
             self._tasks += 1
             task = self.world.loop.create_task(self._run(client), name=client.name)
@@ -71,7 +70,7 @@ class SdkWorkload:
             self.world.loop.create_task(self._break_links(), name="links of SDK clients")
 
     async def _break_links(self) -> None:
-        """What is between the clients and the nodes fails too, as long as anything does: most of all, answers get lost."""
+        """Reset connections and partition clients from nodes for as long as faults are injected."""
         world = self.world
         rng = self.world.loop.random("links of SDK clients")
         names = [client.name for client in [*self._clients, *self._recorded]]
@@ -85,10 +84,10 @@ class SdkWorkload:
                     world.network.faults["connection reset"] += 1
                     connection.reset()
             elif self._faults.running:
-                ways = rng.choice(
+                directions = rng.choice(
                     (((node.name, name),), ((name, node.name),), ((node.name, name), (name, node.name)))
                 )
-                for source, target in ways:
+                for source, target in directions:
                     world.network.cut(source, target)
                     world.outside(rng.uniform(0.05, 3.0), world.network.heal, source, target)
 
@@ -96,7 +95,7 @@ class SdkWorkload:
         self._tasks -= 1
 
     async def stop(self, progress_bound: float) -> None:
-        """Asks nothing new, waits for the last answers, and demands one more of every client."""
+        """Stop the clients, wait for the requests in flight, and check that each client can still write."""
         self._running = False
         while self._tasks and not self.world.violations:
             await self.world.sleep(0.1)
@@ -104,7 +103,7 @@ class SdkWorkload:
             await asyncio.gather(*(self._demand_progress(client, progress_bound) for client in self._clients))
 
     async def _demand_progress(self, client: SdkClient, bound: float) -> None:
-        """The cluster is well: whatever the SDK has seen, it must find its way. Its client ends with that."""
+        """Check that the client can write to the healed cluster within `bound` seconds, then close it."""
         started = self.world.loop.time()
         last = ""
         router = client.kv._router
@@ -116,7 +115,7 @@ class SdkWorkload:
         ]
         has_moved = self.world.faults["nodes move"]
         if (router.map is None or has_moved) and not any(address in alive for address in router.nodes):
-            await client.kv.close()  # It was told of nobody else.
+            await client.kv.close()  # The client knows no address of a live node.
             return
         while self.world.loop.time() - started < bound:
             try:
@@ -128,11 +127,11 @@ class SdkWorkload:
                 last = str(error)
         else:
             self.world.violate(
-                "progress", f"nothing reaches the cluster through the SDK of {client.name}: {last}"
+                "progress", f"the SDK client {client.name} cannot write to the cluster: {last}"
             )
         await client.kv.close()
 
-    # ---- one client -------------------------------------------------------------------------------------------------
+    # ---- client operations -------------------------------------------------------------------------------
 
     async def _run(self, client: SdkClient) -> None:
         rng = client.rng
@@ -157,7 +156,7 @@ class SdkWorkload:
                 await asyncio.gather(*places)
 
     async def _burst(self, client: SdkClient, timeout: float) -> None:
-        """Many at once, which leave together; now and then some callers leave, or the client is closed under them."""
+        """Start concurrent operations. Sometimes cancel a few, or close the client while they run."""
         rng = client.rng
         loop = self.world.loop
         operations = [self._workload.strong(client, timeout) for _ in range(rng.choice((2, 4, 12)))]
@@ -180,7 +179,7 @@ class SdkWorkload:
                 task.result()
 
     async def _batch(self, client: SdkClient, timeout: float) -> None:
-        """Independent operations, sent together."""
+        """Send independent operations as one batch."""
         rng = client.rng
         workload = self._workload
         batch = client.kv.batch()
@@ -190,7 +189,7 @@ class SdkWorkload:
             what = rng.random()
             if what < 0.4:
                 batch.get(key)
-                begun.append((workload.history.invoke(client.name, Kind.GET, key), _got))
+                begun.append((workload.history.invoke(client.name, Kind.GET, key), _to_get_response))
             elif what < 0.9:
                 value = workload.value(rng)
                 batch.put(key, value)
@@ -208,7 +207,7 @@ class SdkWorkload:
             workload.conclude(operation, answer if isinstance(answer, KvnodeError) else decoded(answer))
 
     async def _pages(self, client: SdkClient, timeout: float) -> None:
-        """A range, page by page: to each key a strong read, by which nothing is left out, and nothing comes twice."""
+        """Read a range page by page, record a strong read of each key, and check the order of the keys."""
         rng = client.rng
         workload = self._workload
         prefix, keys = rng.choice(((b"s", workload.strong_keys), (b"m", workload.mixed_keys)))
@@ -245,20 +244,20 @@ class SdkWorkload:
                 workload.conclude(open_reads.pop(key), response)
 
 
-def _got(value: Any) -> kv_pb2.GetResponse:
+def _to_get_response(value: Any) -> kv_pb2.GetResponse:
     return kv_pb2.GetResponse() if value is None else get_response(value, value.served)
 
 
-# ---- transactions -------------------------------------------------------------------------------------------------------
+# ---- transactions ----------------------------------------------------------------------------------------
 
 Writes = Callable[[AsyncTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
 
 
 class SdkRecordedClient(SdkClient, RecordedClient):
-    """`RecordedClient`, through the SDK: its transactions are built by `kv.txn()`, or run by `kv.run_in_transaction`."""
+    """A `RecordedClient` that runs its transactions through `kv.txn()` or `kv.run_in_transaction`."""
 
     async def step(self, invariant: Invariant) -> None:
-        """One thing that a client does for an invariant."""
+        """Run one step of a transaction workload, sometimes as an optimistic transaction."""
         if isinstance(invariant, Counters) and self.rng.random() < 0.5:
             await self._count(invariant)
         elif isinstance(invariant, Bank) and self.rng.random() < 0.5:
@@ -267,37 +266,40 @@ class SdkRecordedClient(SdkClient, RecordedClient):
             await invariant.step(self)
 
     async def _read_back(self, record: Transaction, token: bytes) -> None:
-        """Read a key of the transaction at once. Half of the reads are strong, which the fast path serves."""
+        """Read back a key of the transaction. Half of the reads are strong and use the fast path."""
         if self.rng.random() < 0.5:
             await self.get(self.rng.choice(list(record.writes)))
         else:
             await super()._read_back(record, token)
 
     def _check_token(self, record: Transaction) -> None:
-        """The SDK sends what overlapping operations left one after the other, which is their union."""
+        """Skip this check, because the SDK concatenates the session tokens of overlapping operations."""
 
     async def _count(self, counters: Counters) -> None:
-        """Both counters, by one more."""
+        """Increment both counters in one optimistic transaction."""
 
         async def body(t: AsyncTransaction) -> dict[bytes, bytes]:
             first, *others = [_number(await t.get(key)) for key in counters.keys]
-            del others  # They are compared when it commits.
+            del others  # The commit validates these reads.
             return {key: self.value(first + 1) for key in counters.keys}
 
         await self._in_transaction(body, lambda record, _: counters.increments.append(record))
 
     async def _transfer(self, bank: Bank) -> None:
-        """Some money, with a marker of its own for every attempt."""
+        """Transfer a random amount between two accounts, with a new marker key for each attempt."""
         giver, taker = self.rng.sample(bank.keys, 2)
         amounts: list[int] = []
 
         async def body(t: AsyncTransaction) -> dict[bytes, bytes] | None:
-            has = _number(await t.get(giver))
-            taken = _number(await t.get(taker))
-            if has <= 0:
+            giver_balance = _number(await t.get(giver))
+            taker_balance = _number(await t.get(taker))
+            if giver_balance <= 0:
                 return None
-            amounts.append(self.rng.randint(1, has))
-            balances = {giver: self.value(has - amounts[-1]), taker: self.value(taken + amounts[-1])}
+            amounts.append(self.rng.randint(1, giver_balance))
+            balances = {
+                giver: self.value(giver_balance - amounts[-1]),
+                taker: self.value(taker_balance + amounts[-1]),
+            }
             return {**balances, bank.new_marker(): self.value(amounts[-1])}
 
         def note(record: Transaction, marker: bytes) -> None:
@@ -306,12 +308,12 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         await self._in_transaction(body, note)
 
     async def _in_transaction(self, writes: Writes, note: Callable[[Transaction, bytes], None]) -> None:
-        """Runs `writes` until it commits; `note` learns of every attempt that comes so far as to have something to write."""
+        """Run `writes` in an optimistic transaction, and call `note` for each attempt that has writes."""
         timeout = self.rng.choice((0.5, 2.0, 5.0))
         attempts: list[tuple[Transaction, AsyncTransaction]] = []
 
         async def body(t: AsyncTransaction) -> None:
-            self._lose(attempts)
+            self._fail_previous_attempt(attempts)
             wanted = await writes(t)
             if wanted is None:
                 return
@@ -329,7 +331,7 @@ class SdkRecordedClient(SdkClient, RecordedClient):
                 self._refused(attempts[-1][0], error, True)
             return
         if not attempts or attempts[-1][0].outcome is not Outcome.PENDING:
-            return  # The last time there was nothing to write.
+            return  # The last attempt had nothing to write.
         record, transaction = attempts[-1]
         assert transaction.result is not None
         puts = transaction.result.results
@@ -338,8 +340,8 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         self.transactions.ok(record, reads, revisions)
         self._note(record)
 
-    def _lose(self, attempts: list[tuple[Transaction, AsyncTransaction]]) -> None:
-        """The body runs again: the attempt before had a conflict, and nothing of it was written."""
+    def _fail_previous_attempt(self, attempts: list[tuple[Transaction, AsyncTransaction]]) -> None:
+        """Record the previous attempt as failed. The body is rerun only after a conflict."""
         if attempts and attempts[-1][0].outcome is Outcome.PENDING:
             self.world.counts["SDK transactions run again"] += 1
             self.transactions.fail(attempts[-1][0], "conflict")

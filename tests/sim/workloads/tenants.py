@@ -1,6 +1,7 @@
-"""Users with narrow roles, who send every kind of request while an admin takes their rights away (invariant 27).
+"""Workload in which restricted users send requests while an admin removes their permissions (invariant 27).
 
-`rights` checks the answers. This module checks that a forbidden or refused write never takes effect.
+The `rights` module checks the responses. This module checks that a forbidden or rejected write never takes
+effect.
 """
 
 from __future__ import annotations
@@ -33,16 +34,16 @@ CHANGES: tuple[dict[str, Any], ...] = (
     {"revoke_token": ""},
     {},
 )
-"""The ways in which the user loses a right. Without a change, the token expires."""
+"""The ways in which the user loses a permission. With the empty change, the token expires instead."""
 CALLERS = 4
 REQUESTS_MAX = 25
-"""The number of requests that one caller sends with one token."""
+"""The maximum number of requests that one client sends with one token."""
 REFUSALS = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 NOTHING_WRITTEN = "a forbidden or refused write has no effect"
 
 
 class Tenants:
-    """The workload, which runs one round for each token."""
+    """A workload that runs in rounds, each with a new token."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -65,7 +66,7 @@ class Tenants:
         self._task = self._world.loop.create_task(self._run(), name="tenants")
 
     async def stop(self) -> None:
-        """End with two rounds of each change in the healed cluster. Under heavy faults, few rounds get a token."""
+        """Stop, then run each change twice on the healed cluster, since few rounds succeed under faults."""
         self._is_running = False
         await self._task
         for change in 2 * CHANGES:
@@ -129,7 +130,7 @@ class Tenants:
                 )
             except grpc.RpcError as error:
                 if error.code() in REFUSALS:
-                    self._on_refused([one.put.value for one in operations if one.HasField("put")])
+                    self._on_refused([op.put.value for op in operations if op.HasField("put")])
 
     def _request(self) -> tuple[str, Any, list[kv_pb2.BatchOperation]]:
         """Return a method, its request, and the operations in that request."""
@@ -177,7 +178,7 @@ class Tenants:
         self._world.counts["requests of tenants refused"] += 1
         self._refused.update(values)
         if written := [value for value in values if value in self._written]:
-            self._world.violate(NOTHING_WRITTEN, f"{written} took effect, and was then reported as refused")
+            self._world.violate(NOTHING_WRITTEN, f"{written} took effect but was reported as rejected")
 
     def _on_written(self, written: Written, cause: int) -> None:
         if written.key.startswith(ALL):

@@ -1,8 +1,8 @@
-"""What transactions keep true: a ring stays a ring, money is neither made nor lost, somebody is on call, nothing counts twice.
+"""Transaction workloads in the style of FoundationDB and Jepsen, such as cycle, bank and write skew.
 
-Owns: workloads in the manner of FoundationDB's, each with its keys, the steps of its clients, and what must hold of every state
-(`broken`) and of the last one (`check`). Never: looks at the cluster. Keys are spread over the shards, so that nearly every
-transaction needs two-phase commit.
+Each workload defines its keys, a client step, an invariant of every snapshot (`broken`) and a check of the
+final state (`check`). Workloads see the cluster only through clients. Their keys are spread over the shards,
+so nearly every transaction needs two-phase commit.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ PutEventually = Callable[[RecordedClient, bytes, bytes | None], Awaitable[None]]
 
 
 def number_in(seen: Seen) -> int:
-    """What `RecordedClient.value` was given; of an absent key -1."""
+    """Return the number that `RecordedClient.value` encoded, or -1 for a missing key."""
     return -1 if seen.value is None else int(seen.value.split(b"#")[0])
 
 
 def spread(prefix: bytes, count: int, shards: int) -> list[bytes]:
-    """Keys of which each is in the shard after that of the one before it."""
+    """Return `count` keys that are assigned to the shards round-robin."""
     return [
         next(
             key
@@ -50,7 +50,7 @@ def spread(prefix: bytes, count: int, shards: int) -> list[bytes]:
 
 
 class Invariant(ABC):
-    """A workload. `initial` is what its keys stand for in the beginning; -1: absent."""
+    """Base class of transaction workloads. `initial` is each key's initial number, or -1 for no key."""
 
     prefix: bytes
     count: tuple[int, ...]
@@ -62,15 +62,15 @@ class Invariant(ABC):
         self.keys = spread(self.prefix, rng.choice(self.count), shards)
 
     def numbers(self) -> list[int]:
-        """The numbers that `keys` begin with."""
+        """Return the initial number of each key."""
         return [self.initial] * len(self.keys)
 
     @abstractmethod
     async def step(self, client: RecordedClient) -> None:
-        """One thing that a client does."""
+        """Run one client operation."""
 
     async def look(self, client: RecordedClient) -> None:
-        """Reads all keys in one transaction: their state must be whole."""
+        """Read all keys in one transaction and check the invariant on that snapshot."""
         by_range = client.rng.random() < 0.3
         record = await client.txn(
             [], [all_with(self.prefix)] if by_range else [get(key) for key in self.keys]
@@ -82,31 +82,31 @@ class Invariant(ABC):
                 client.world.violate(f"{type(self).__name__}: every state is whole", f"{broken}: {record}")
 
     def broken(self, state: State) -> str:
-        """What is wrong with a state of all keys; empty: nothing."""
+        """Describe how a snapshot of all keys violates the invariant, or return "" if it does not."""
         return ""
 
     def keys_to_check(self) -> list[bytes]:
-        """What `check` wants to see."""
+        """Return the keys that `check` needs."""
         return self.keys
 
     def check(self, final: State) -> Iterator[str]:
-        """What is wrong in the end."""
+        """Yield a description of each violation in the final state."""
         if broken := self.broken(final):
             yield broken
 
 
 class Ring(Invariant):
-    """Each key names the next, in one ring; a transaction lets two neighbours change their places (FoundationDB's Cycle)."""
+    """FoundationDB's Cycle workload: the keys form one linked cycle, and transactions swap neighbours."""
 
     prefix = b"ring"
     count = (3, 5, 8)
 
     def numbers(self) -> list[int]:
-        """A ring in the order of the keys."""
+        """Link each key to the next."""
         return [(place + 1) % len(self.keys) for place in range(len(self.keys))]
 
     async def step(self, client: RecordedClient) -> None:
-        """first -> second -> third -> fourth becomes first -> third -> second -> fourth."""
+        """Change first -> second -> third -> fourth into first -> third -> second -> fourth."""
         if client.rng.random() < 0.25:
             await self.look(client)
             return
@@ -120,14 +120,14 @@ class Ring(Invariant):
             places.append(number_in(read.reads[key]))
             compare.append(at_revision(key, read.reads[key].revision))
         first, second, third, fourth = places
-        # Three reads are not a snapshot: a ring that others changed between them must not be changed by them.
+        # The three reads are not a snapshot, so the transaction compares their revisions.
         following = {first: third, third: second, second: fourth}
         await client.txn(
             compare, [put(self.keys[place], client.value(number)) for place, number in following.items()]
         )
 
     def broken(self, state: State) -> str:
-        """Whether it is one ring of all."""
+        """Check that the keys form a single cycle."""
         place = 0
         visited = []
         while place not in visited and 0 <= place < len(self.keys):
@@ -138,7 +138,7 @@ class Ring(Invariant):
 
 
 class Transfer(NamedTuple):
-    """Money on its way; `marker` is written with it."""
+    """One transfer between accounts. The same transaction writes the key `marker`."""
 
     marker: bytes
     giver: bytes
@@ -148,7 +148,7 @@ class Transfer(NamedTuple):
 
 
 class Bank(Invariant):
-    """Money moves between accounts; each transfer leaves a marker of its own."""
+    """Jepsen's bank workload: transfers preserve the total. Each transfer also writes a marker key."""
 
     prefix = b"account"
     count = (2, 4, 6)
@@ -160,12 +160,12 @@ class Bank(Invariant):
         self._markers = 0
 
     def new_marker(self) -> bytes:
-        """The key that a transfer leaves behind."""
+        """Return a new marker key for a transfer."""
         self._markers += 1
         return self.namespace + b"transfer%d" % self._markers
 
     async def step(self, client: RecordedClient) -> None:
-        """Reads two balances, and moves some of the one to the other if neither changed meanwhile."""
+        """Read two balances and transfer a random amount if neither has changed since."""
         if client.rng.random() < 0.3:
             await self.look(client)
             return
@@ -187,17 +187,17 @@ class Bank(Invariant):
         self.transfers.append(Transfer(marker, giver, taker, amount, record))
 
     def broken(self, state: State) -> str:
-        """Whether the sum is another, or a balance below zero."""
+        """Check that the total is unchanged and that no balance is negative."""
         balances = [number_in(state[key]) for key in self.keys]
         whole = sum(balances) == self.initial * len(self.keys) and min(balances) >= 0
         return "" if whole else f"the balances are {balances}"
 
     def keys_to_check(self) -> list[bytes]:
-        """The markers too."""
+        """Return the accounts and the marker keys."""
         return [*self.keys, *(transfer.marker for transfer in self.transfers)]
 
     def check(self, final: State) -> Iterator[str]:
-        """The balances are those that the markers make, and the markers are those of the transfers that took place."""
+        """Check that the markers match the transfers' outcomes and that the balances match the markers."""
         yield from super().check(final)
         balances = dict.fromkeys(self.keys, self.initial)
         for transfer in self.transfers:
@@ -207,7 +207,7 @@ class Bank(Invariant):
             if executed and not marker.revision:
                 yield f"an acknowledged transfer is lost: {transfer}"
             if marker.revision and not executed and not record.is_open:
-                yield f"a transfer took place that definitely did not: {transfer}"
+                yield f"a transfer that definitely failed took effect: {transfer}"
             if marker.version > 1:
                 yield f"a transfer was executed {marker.version} times: {transfer}"
             if marker.revision:
@@ -215,11 +215,11 @@ class Bank(Invariant):
                 balances[transfer.taker] += transfer.amount
         actual = {key: number_in(final[key]) for key in self.keys}
         if actual != balances:
-            yield f"the balances are {actual}, by the transfers {balances}"
+            yield f"the balances are {actual}, but the transfers give {balances}"
 
 
 class OnCall(Invariant):
-    """Of each pair of doctors one is on call; either may leave while the other one is (write skew)."""
+    """Write skew workload: a doctor may go off call only while the other doctor of the pair is on call."""
 
     prefix = b"doctor"
     count = (2, 4)
@@ -230,7 +230,7 @@ class OnCall(Invariant):
         self._leaves = 0
 
     async def step(self, client: RecordedClient) -> None:
-        """Looks, leaves if both are on call, or comes back."""
+        """Read all keys, go off call if both doctors are on call, or go back on call."""
         rng = client.rng
         what = rng.random()
         if what < 0.15:
@@ -241,9 +241,9 @@ class OnCall(Invariant):
         mine = rng.choice(pair)
         if what < 0.55:
             both = [kv_pb2.Compare(key=key, operator=GREATER, value=b"1") for key in pair]
-            # The anchor is anywhere, so that whoever leaves may be heard first where the other one is.
+            # The extra key puts the anchor on an arbitrary shard, which may be the other doctor's.
             self._leaves += 1
-            # Every other time nothing but the comparisons themselves keeps the other one on call.
+            # Every second transaction has no reads, so only its compares lock the other doctor's key.
             reads = [get(key) for key in pair] if self._leaves % 2 else []
             notice = put(self.namespace + b"leave%d" % self._leaves, client.value(0))
             await client.txn(both, [notice, put(mine, client.value(0)), *reads], reads)
@@ -253,14 +253,14 @@ class OnCall(Invariant):
             await client.put(mine, client.value(1))
 
     def broken(self, state: State) -> str:
-        """Whether a pair has nobody."""
+        """Check that each pair has a doctor on call."""
         numbers = [number_in(state[key]) for key in self.keys]
         alone = [place for place in range(0, len(numbers), 2) if numbers[place] + numbers[place + 1] < 1]
         return f"nobody is on call in pairs {alone} of {numbers}" if alone else ""
 
 
 class Counters(Invariant):
-    """Two counters in two shards count the same: how often somebody counted."""
+    """A workload that increments two counters on different shards together, so they are always equal."""
 
     prefix = b"counter"
     count = (2,)
@@ -271,7 +271,7 @@ class Counters(Invariant):
         self.increments: list[Transaction] = []
 
     async def step(self, client: RecordedClient) -> None:
-        """Reads one of them, and writes both if it did not change; both at once must do, as they are always equal."""
+        """Read one counter and increment both if it is unchanged. One compare suffices for both."""
         if client.rng.random() < 0.2:
             await self.look(client)
             return
@@ -288,20 +288,20 @@ class Counters(Invariant):
         )
 
     def broken(self, state: State) -> str:
-        """Whether they differ."""
+        """Check that the counters are equal."""
         numbers = [number_in(state[key]) for key in self.keys]
         return "" if numbers[0] == numbers[1] else f"the counters are {numbers}"
 
     def check(self, final: State) -> Iterator[str]:
-        """As many as were acknowledged, or more by those that are in doubt."""
+        """Check that every acknowledged increment is counted. Indeterminate increments may be counted."""
         yield from super().check(final)
         counted, least, most = number_in(final[self.keys[0]]), *executions(self.increments)
         if not least <= counted <= most:
-            yield f"{counted} was counted, by {least} to {most} increments"
+            yield f"the counter is {counted}, expected {least} to {most}"
 
 
 class Versions(Invariant):
-    """Puts and compare-and-sets of single keys: a key's version says how often it was written."""
+    """A workload of single-key puts and compare-and-sets. A key's version counts the writes to it."""
 
     prefix = b"version"
     count = (2, 4)
@@ -311,7 +311,7 @@ class Versions(Invariant):
         self.writes: dict[bytes, list[Transaction]] = {key: [] for key in self.keys}
 
     async def step(self, client: RecordedClient) -> None:
-        """Writes a key."""
+        """Write a random key, conditionally in half of the cases."""
         key = client.rng.choice(self.keys)
         expected = None
         if client.rng.random() < 0.5:
@@ -322,16 +322,18 @@ class Versions(Invariant):
         self.writes[key].append(await client.put(key, client.value(1), expected))
 
     def check(self, final: State) -> Iterator[str]:
-        """As many as were acknowledged, or more by those that are in doubt."""
+        """Check that every acknowledged write is counted. Indeterminate writes may be counted."""
         for key, writes in self.writes.items():
             least, most = executions(writes)
             if not least <= final[key].version <= most:
-                yield f"key {key!r} was written {final[key].version} times, by {least} to {most} writes"
+                yield f"key {key!r} was written {final[key].version} times, expected {least} to {most}"
 
 
 class Rows(Invariant):
-    """Several rows in one shard and one in another, always written together: who reads those of the one shard alone, which
-    needs neither locks nor a second look at the other, sees one number, too."""
+    """A workload that writes the same number to several keys on one shard and one key on another.
+
+    A single-shard read takes no locks and skips validation, but must still see the same number in all keys.
+    """
 
     prefix = b"rows"
     count = (3, 5)
@@ -346,7 +348,7 @@ class Rows(Invariant):
         self._number = 0
 
     async def step(self, client: RecordedClient) -> None:
-        """Writes all, reads all, or reads those of the one shard."""
+        """Write all keys, read all keys, or read only the keys of the first shard."""
         what = client.rng.random()
         if what < 0.4:
             self._number += 1
@@ -363,14 +365,16 @@ class Rows(Invariant):
                 client.world.violate("Rows: the rows of one shard are whole", f"{numbers}: {record}")
 
     def broken(self, state: State) -> str:
-        """Whether they differ."""
+        """Check that all keys have the same number."""
         numbers = [number_in(state[key]) for key in self.keys]
         return "" if len(dict.fromkeys(numbers)) == 1 else f"the rows are {numbers}"
 
 
 class Registers(Invariant):
-    """Anything with a few keys: branches, deletions, ranges, eventual writes and strong operations on one key. What must hold
-    is left to the checks of histories."""
+    """A workload of random transactions, ranges, and strong and eventual single-key operations.
+
+    It has no invariant of its own. The history checkers verify the results.
+    """
 
     prefix = b"register"
     count = (2, 4, 6)
@@ -381,10 +385,10 @@ class Registers(Invariant):
         super().__init__(rng, shards, namespace)
         self._put_eventually = put_eventually
         self._known: dict[bytes, Seen] = {}
-        """What anybody saw last."""
+        """The latest read of each key by any client."""
 
     async def step(self, client: RecordedClient) -> None:
-        """One of everything that there is."""
+        """Run one random operation."""
         rng = client.rng
         key = client.rng.choice(self.keys)
         what = rng.random()
@@ -439,6 +443,6 @@ class Registers(Invariant):
 
 
 def executions(records: Sequence[Transaction]) -> tuple[int, int]:
-    """How many certainly took place with `then`, and how many may have."""
+    """Return the minimum and maximum number of transactions that executed their then branch."""
     least = sum(record.outcome is Outcome.OK and bool(record.succeeded) for record in records)
     return least, least + sum(record.is_open for record in records)

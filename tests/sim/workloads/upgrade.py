@@ -1,6 +1,7 @@
-"""The scenario `levels`: people roll the made-up next release out, back, and end the upgrade, while everything else breaks.
+"""The `levels` scenario: rolling upgrades to a simulated next release, and rollbacks, under faults.
 
-Owns which release each machine has. Checks that no node runs in a cluster whose level it does not understand (ADR 12).
+The workload tracks the release of each machine. It checks that no node runs in a cluster whose cluster
+version it does not support (ADR 12).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ FINISH = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgra
 
 
 class Releases:
-    """Of one run."""
+    """A workload that upgrades and downgrades nodes and tries to finish the upgrade."""
 
     def __init__(self, world: World, operators: Operators) -> None:
         self._world = world
@@ -37,7 +38,7 @@ class Releases:
         self._is_running = False
 
     def installed(self) -> AbstractContextManager[object]:
-        """Within, each node understands what its machine's release does."""
+        """Return a context in which each node supports the cluster version of its machine's release."""
         return patch.object(
             cluster_version,
             "newest",
@@ -45,36 +46,37 @@ class Releases:
         )
 
     def start(self) -> None:
-        """One person restarts nodes; another wants to end the upgrade, and does not ask the first."""
+        """Start restarting nodes and, independently of that, requesting to finish the upgrade."""
         self._is_running = True
         self._tasks = [
             self._world.loop.create_task(run(), name="releases")
-            for run in (self._roll, self._hurry, self._watch)
+            for run in (self._roll, self._request_finish, self._check_versions)
         ]
 
     async def stop(self) -> None:
-        """Both leave it as it is."""
+        """Stop the workload and leave each node on its current release."""
         self._is_running = False
         for task in self._tasks:
             await task
 
     async def finish(self, within: float) -> None:
-        """All is healed: the upgrade can be brought to its end."""
+        """Upgrade all nodes and check that the upgrade can be finished. Call this after healing."""
         world = self._world
-        world.counts["upgrades finished among faults"] += self._level == NEXT
+        world.counts["upgrades finished among faults"] += self._cluster_version == NEXT
         for sim in self._old():
             await self._restart(sim, NEXT)
         until = world.loop.now + within
-        while self._level < NEXT and not world.violations:
+        while self._cluster_version < NEXT and not world.violations:
             if world.loop.now > until:
                 world.violate(
-                    "an upgrade can be finished", f"all have the next release, the level is {self._level}"
+                    "an upgrade can be finished",
+                    f"all nodes run the next release, but the cluster version is {self._cluster_version}",
                 )
             await self._operators.ask(FINISH)
             await world.sleep(0.1)
 
     @property
-    def _level(self) -> int:
+    def _cluster_version(self) -> int:
         return max((sim.node.map.level for sim in self._world.live() if sim.node is not None), default=0)
 
     def _old(self) -> list[SimNode]:
@@ -91,7 +93,7 @@ class Releases:
             await self._world.sleep(self._rng.expovariate(1 / 0.7))
 
     async def _restart(self, sim: SimNode, newest: int) -> None:
-        """With another release, unless that refuses the data directory, as a real process asks it to."""
+        """Restart a node with another release, unless that release would reject the data directory."""
         if self._rng.random() < 0.5:
             await sim.stop()
         sim.kill("gets another release")
@@ -103,15 +105,15 @@ class Releases:
         self._world.note(sim.name, f"understands level {self._newest[sim.name]}")
         sim.start()
 
-    async def _hurry(self) -> None:
+    async def _request_finish(self) -> None:
         while self._is_running:
             await self._operators.ask(FINISH)
             await self._world.sleep(self._rng.expovariate(1 / 0.3))
 
-    async def _watch(self) -> None:
+    async def _check_versions(self) -> None:
         while self._is_running and not self._world.violations:
-            if self._level == NEXT and (old := self._old()):
+            if self._cluster_version == NEXT and (old := self._old()):
                 self._world.violate(
-                    "all members understand the cluster's level", f"{old[0].name} has the release before"
+                    "all members understand the cluster's level", f"{old[0].name} runs the previous release"
                 )
             await self._world.sleep(0.02)

@@ -1,7 +1,8 @@
-"""Watches and mirrors under faults, through the SDK, against the witness's list of all writes (invariants 17 and 18).
+"""Workload that checks SDK watches and mirrors under faults (invariants 17 and 18).
 
-Owns: who watches what, how slowly, when it goes on in another client, and the checks. After each step a watch's token says
-where it is in each shard: it must have told exactly the writes between there and where it was before.
+Watches consume at random speeds and are resumed on new clients. After each step, a watch's resume token gives
+its position in each shard. The watch must have delivered exactly the writes between its previous position and
+the new one, according to the invariant checker's list of all writes.
 """
 
 from __future__ import annotations
@@ -25,30 +26,30 @@ from tests.sim.world import World
 ONCE = "a watch tells each event once and in order"
 STATE = "rows and events add up to the shard's state"
 PREFIXES = (b"", b"w", b"m", b"", b"w", b"w1", b"p", b"quiet")
-At = tuple[int, float]
-"""A place and an ordinal."""
+Position = tuple[int, float]
+"""A position in a shard's events: a log index and an ordinal within that entry."""
 
 
-def between(world: World, shard: Shard, since: At, until: At) -> list[Written]:
-    """The writes behind one position, up to another."""
+def between(world: World, shard: Shard, since: Position, until: Position) -> list[Written]:
+    """Return the shard's writes after `since`, up to and including `until`."""
     written = world.witness.written.get(shard, [])
-    first, last = (bisect_right(written, at, key=lambda one: one[:2]) for at in (since, until))
+    first, last = (bisect_right(written, at, key=lambda write: write[:2]) for at in (since, until))
     return written[first:last]
 
 
-def state_at(world: World, shard: Shard, at: At) -> dict[bytes, bytes]:
-    """What the shard's keys held there."""
-    last = {one.key: one for one in between(world, shard, (0, 0), at) if one.kind != "superseded"}
-    return {key: one.value for key, one in last.items() if one.kind == "put"}
+def state_at(world: World, shard: Shard, at: Position) -> dict[bytes, bytes]:
+    """Return the shard's keys and values at a position."""
+    last = {write.key: write for write in between(world, shard, (0, 0), at) if write.kind != "superseded"}
+    return {key: write.value for key, write in last.items() if write.kind == "put"}
 
 
 def newest(world: World) -> dict[Shard, int]:
-    """The place of each shard's latest write."""
+    """Return the log index of each shard's latest write."""
     return {shard: written[-1].place for shard, written in world.witness.written.items()}
 
 
 class Consumer:
-    """One watch's life, over all the clients that carry it."""
+    """The checker of one watch, which follows the watch when it is resumed on another client."""
 
     def __init__(self, world: World, client: SdkClient) -> None:
         rng = client.rng
@@ -61,7 +62,7 @@ class Consumer:
         self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "previous": True}
         self._is_eventual = self.options["consistency"] == "eventual"
         self._least = {} if self._is_eventual else newest(world)
-        self.at: dict[Shard, At] = {}
+        self.at: dict[Shard, Position] = {}
         self.syncing: set[Shard] = set()
         self._views: dict[Shard, dict[bytes, bytes]] = {}
         self._operations: set[str] = set()
@@ -69,31 +70,31 @@ class Consumer:
     def _has(self, key: bytes) -> bool:
         return key == self._key if self._key else key.startswith(self._prefix)
 
-    def _wants(self, one: Written) -> bool:
-        if one.kind == "superseded":
-            return self._has(one.key) and (self._is_eventual or self.options["superseded"])
-        return self._has(one.key) and (
-            one.kind == "put" or one.before is not None or (self._is_eventual and one.is_eventual)
+    def _wants(self, write: Written) -> bool:
+        if write.kind == "superseded":
+            return self._has(write.key) and (self._is_eventual or self.options["superseded"])
+        return self._has(write.key) and (
+            write.kind == "put" or write.before is not None or (self._is_eventual and write.is_eventual)
         )
 
-    def _state(self, shard: Shard, at: At) -> dict[bytes, bytes]:
+    def _state(self, shard: Shard, at: Position) -> dict[bytes, bytes]:
         return {key: value for key, value in state_at(self._world, shard, at).items() if self._has(key)}
 
-    def _demand(self, holds: bool, rule: str, what: object) -> None:
+    def _require(self, holds: bool, rule: str, what: object) -> None:
         if not holds:
             self._world.violate(rule, f"{self._name}, {self.options}: {str(what)[:900]}")
 
-    def on_step(self, told: Change | Resync | None, token: bytes) -> None:
-        """The watch has told this, and has that token now."""
-        if told is not None:
-            self._take(told)
+    def on_step(self, delivered: Change | Resync | None, token: bytes) -> None:
+        """Check one delivered event, or None for no event, against the watch's new resume token."""
+        if delivered is not None:
+            self._take(delivered)
         for position in kv_pb2.SessionToken.FromString(token).positions:
             shard = position.shard
             at = (position.revision, position.ordinal or math.inf)
             is_syncing = position.HasField("synced")
-            mine = told if told is not None and told.shard == shard else None
+            mine = delivered if delivered is not None and delivered.shard == shard else None
             if shard not in self.at:
-                self._demand(
+                self._require(
                     at[0] >= self._least.get(shard, 0),
                     "a strong watch begins behind what was answered",
                     position,
@@ -102,22 +103,22 @@ class Consumer:
                     at,
                     {} if self.options["snapshot"] else self._state(shard, at),
                 )
-            self._demand(at >= self.at[shard], "a watch never goes back", (position, self.at[shard]))
+            self._require(at >= self.at[shard], "a watch never goes back", (position, self.at[shard]))
             if not is_syncing and not isinstance(mine, Resync):
-                self._check_told(shard, at, mine)
+                self._check_delivered(shard, at, mine)
             if is_syncing:
                 self.syncing.add(shard)
             elif shard in self.syncing or isinstance(mine, Resync):
                 self.syncing.discard(shard)
                 wrong = self._views[shard].items() ^ self._state(shard, at).items()
-                self._demand(not wrong, STATE, (position, sorted(wrong)))
+                self._require(not wrong, STATE, (position, sorted(wrong)))
             self.at[shard] = at
 
-    def _check_told(self, shard: Shard, at: At, change: Change | None) -> None:
-        due = [one for one in between(self._world, shard, self.at[shard], at) if self._wants(one)]
-        told = []
+    def _check_delivered(self, shard: Shard, at: Position, change: Change | None) -> None:
+        expected = [write for write in between(self._world, shard, self.at[shard], at) if self._wants(write)]
+        delivered = []
         if change is not None and change.place:
-            told.append(
+            delivered.append(
                 (
                     change.place,
                     change.kind,
@@ -127,57 +128,65 @@ class Consumer:
                 )
             )
             rest = [
-                one for one in between(self._world, shard, at, (change.place, math.inf)) if self._wants(one)
+                write
+                for write in between(self._world, shard, at, (change.place, math.inf))
+                if self._wants(write)
             ]
-            self._demand(change.more == bool(rest), "an entry's events come together", change)
-        self._demand(
-            told == [(one.place, *one[2:6]) for one in due],
+            self._require(change.more == bool(rest), "an entry's events come together", change)
+        self._require(
+            delivered == [(write.place, *write[2:6]) for write in expected],
             ONCE,
-            f"shard {shard} up to {at}: {told}, not {due}",
+            f"shard {shard} up to {at}: delivered {delivered}, expected {expected}",
         )
 
-    def _take(self, told: Change | Resync) -> None:
+    def _take(self, delivered: Change | Resync) -> None:
         world = self._world
-        view = self._views[told.shard]
-        if isinstance(told, Resync):
+        view = self._views[delivered.shard]
+        if isinstance(delivered, Resync):
             world.counts["watch resyncs"] += 1
-            self._views[told.shard] = {key: value for key, value in view.items() if not told.is_gone(key)}
+            self._views[delivered.shard] = {
+                key: value for key, value in view.items() if not delivered.is_gone(key)
+            }
             return
-        world.counts["watch events, tentative" if told.item.tentative else f"watch events, {told.cause}"] += 1
-        if told.item.tentative:
-            self._demand(
-                told.operation_id not in self._operations,
+        world.counts[
+            "watch events, tentative" if delivered.item.tentative else f"watch events, {delivered.cause}"
+        ] += 1
+        if delivered.item.tentative:
+            self._require(
+                delivered.operation_id not in self._operations,
                 "a tentative write comes once, before its fate",
-                told,
+                delivered,
             )
-            shard, origin, sequence = parse_operation_id(told.operation_id)
+            shard, origin, sequence = parse_operation_id(delivered.operation_id)
             disks = [disk for sim in world.nodes.values() for disk in sim.all_durable]
             is_durable = any(sequence in disk.shard(shard).eventual.get(origin, {}) for disk in disks)
-            self._demand(
-                is_durable or told.operation_id in world.witness.stamps, "a tentative event is durable", told
+            self._require(
+                is_durable or delivered.operation_id in world.witness.stamps,
+                "a tentative event is durable",
+                delivered,
             )
-        elif told.kind == "put":
-            view[told.key] = told.value
-        elif told.kind == "delete":
-            view.pop(told.key, None)
-        self._operations.add(told.operation_id)
+        elif delivered.kind == "put":
+            view[delivered.key] = delivered.value
+        elif delivered.kind == "delete":
+            view.pop(delivered.key, None)
+        self._operations.add(delivered.operation_id)
 
 
 class Watchers:
-    """Clients that watch."""
+    """A workload of clients that run watches or a mirror, and one writer."""
 
     def __init__(self, world: World, clients: int) -> None:
-        """`clients`: how many; the first has a mirror."""
+        """Create a workload with `clients` watching clients. The first one runs a mirror."""
         self._world = world
         self._clients = clients
         self._tasks: list[asyncio.Task[None]] = []
         self._writer: asyncio.Task[None] | None = None
         self._writes = True
         self._goal: dict[Shard, int] | None = None
-        """In the end: where all must get."""
+        """The log index that every watch must reach in each shard. It is set by `stop`."""
 
     def start(self) -> None:
-        """Begins to watch."""
+        """Start the writer and the watching clients."""
         if self._clients:
             self._writer = self._world.loop.create_task(
                 self._write(SdkClient(self._world, "w0", self._world.loop.random("w0")))
@@ -190,8 +199,8 @@ class Watchers:
             )
 
     async def _write(self, client: SdkClient) -> None:
-        """Besides the other workloads: many keys that change all the time, so that snapshots are overtaken."""
-        await self._anew(client)
+        """Rewrite many keys continuously, so that writes race with the watches' initial snapshots."""
+        await self._reconnect(client)
         rng = client.rng
         numbers = itertools.count()
         while self._writes:
@@ -204,13 +213,16 @@ class Watchers:
         await client.kv.close()
 
     async def stop_writing(self) -> None:
-        """Watches go on."""
+        """Stop the writer. The watches keep running."""
         self._writes = False
         if self._writer is not None:
             await self._writer
 
     async def stop(self, within: float) -> None:
-        """All are healed and agree: every watch gets to the last write, also one that it does not concern."""
+        """Check that every watch reaches the last write, even one that its filter excludes.
+
+        Call this after the cluster has healed and converged.
+        """
         self._goal = newest(self._world)
         if self._tasks and not self._world.violations:
             done, late = await asyncio.wait(self._tasks, timeout=within)
@@ -221,8 +233,8 @@ class Watchers:
                     "watches catch up", f"{sorted(task.get_name() for task in late)} are not at {self._goal}"
                 )
 
-    async def _anew(self, client: SdkClient) -> None:
-        """Another SDK client, which knows all machines; some watch anywhere, as through a load balancer."""
+    async def _reconnect(self, client: SdkClient) -> None:
+        """Reconnect the client. Half of the time it then watches on any node, as behind a load balancer."""
         client.enter()
         addresses = list(self._world.config.cluster.members.values())
         await client.reconnect(addresses)
@@ -235,7 +247,7 @@ class Watchers:
         token = b""
         is_done = False
         while not is_done:
-            await self._anew(client)
+            await self._reconnect(client)
             if client.rng.random() < 0.5 and self._goal is None:
                 consumer = Consumer(self._world, client)
                 token = b""
@@ -249,11 +261,11 @@ class Watchers:
         await client.kv.close()
 
     async def _consume(self, client: SdkClient, consumer: Consumer, watch: AsyncWatch) -> bool:
-        """For a while; True: to the end."""
+        """Consume the watch for a random time. Return True if it has reached the final write."""
         rng = client.rng
         loop = self._world.loop
         until = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf))
-        naps = rng.choice((0.0, 0.0, 0.01, 0.1))
+        pause_chance = rng.choice((0.0, 0.0, 0.01, 0.1))
         consumer.on_step(None, watch.token)
         while (
             self._goal is None
@@ -265,27 +277,27 @@ class Watchers:
             if self._goal is not None:
                 continue
             if isinstance(change, Change) and change.place and change.kind == "put" and rng.random() < 0.02:
-                await self._read_behind(client, change, watch.token)
+                await self._read_after(client, change, watch.token)
             if loop.now > until or (
                 isinstance(change, Change) and change.more and until < math.inf and rng.random() < 0.1
             ):
                 return False
-            if rng.random() < naps:
+            if rng.random() < pause_chance:
                 await self._world.sleep(rng.expovariate(1 / 0.5))
         return True
 
-    async def _read_behind(self, client: SdkClient, change: Change, token: bytes) -> None:
+    async def _read_after(self, client: SdkClient, change: Change, token: bytes) -> None:
         try:
             read = await client.kv.session(token).get_result(change.key, timeout=0.5)
         except KvError:
             return
         if read.served.revision < change.place:
-            self._world.violate("a read with an event's token is not older", f"{read} behind {change}")
+            self._world.violate("a read with an event's token is not older", f"{read} after {change}")
 
     async def _mirror(self, client: SdkClient) -> None:
         prefix = client.rng.choice(PREFIXES[:3])
         while True:
-            await self._anew(client)
+            await self._reconnect(client)
             try:
                 mirror = await client.kv.mirror(prefix).open()
                 break
@@ -296,23 +308,25 @@ class Watchers:
         await client.kv.close()
 
     def _check_mirror(self, mirror: AsyncMirror, prefix: bytes) -> bool:
-        """Each shard of it is the state at one entry. True: at the last."""
+        """Check that each shard of the mirror equals the state at one log index. Return True at the goal."""
         world = self._world
         is_done = self._goal is not None
         for shard, feed in mirror._feeds.items():
             (at,) = kv_pb2.SessionToken.FromString(feed.token).positions
             index = at.synced if at.HasField("synced") else at.revision - bool(at.ordinal)
-            due = {
+            expected = {
                 key: value
                 for key, value in state_at(world, shard, (index, math.inf)).items()
                 if key.startswith(prefix)
             }
-            has = {
+            actual = {
                 key: item.value
                 for key, item in mirror.items()
                 if shard_of(key, world.config.cluster.shards) == shard
             }
-            if has != due:
-                world.violate(STATE, f"mirror at {at}: {str(sorted(has.items() ^ due.items()))[:900]}")
+            if actual != expected:
+                world.violate(
+                    STATE, f"mirror at {at}: {str(sorted(actual.items() ^ expected.items()))[:900]}"
+                )
             is_done = is_done and index >= (self._goal or {}).get(shard, 0)
         return is_done

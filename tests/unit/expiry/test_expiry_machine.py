@@ -1,4 +1,4 @@
-"""Expiry in the state machine, entry by entry: beside transactions and eventual writes, and over flushes."""
+"""Tests of key and lease expiry in the state machine, with transactions, eventual writes and restarts."""
 
 from __future__ import annotations
 
@@ -24,38 +24,38 @@ TXN = {"start": 1, "id": bytes(16)}
 
 
 class Shard:
-    """A state machine that is given commands."""
+    """A state machine with helpers that apply commands."""
 
     def __init__(self) -> None:
         self.machine = StateMachine(Table(0, MemoryStore(random.Random(1))))
 
     def apply(self, **fields: Any) -> Any:
-        """The next entry."""
+        """Apply a command with the given fields as the next entry."""
         index = self.machine.applied + 1
         return self.machine.apply(Entry(index, 1, 1, Command(hlc=index << 16, **fields).SerializeToString()))
 
     def keys_at(self, age_ms: int) -> list[bytes]:
-        """What exists behind one more entry, of that age."""
+        """Apply an expire command at lease time `age_ms` and return the keys that still exist."""
         self.apply(expire={}, age_ms=age_ms)
         return [key for key, version in self.machine.scan(b"", None) if version.value is not None]
 
     def prepare(self, **part: Any) -> Any:
-        """A vote."""
+        """Prepare the test transaction and return the vote."""
         return self.apply(prepare={"transaction": TXN, "anchor": 1, "participants": [0, 1], "part": part})
 
     def commit(self) -> None:
-        """Its end."""
+        """Commit the test transaction."""
         self.apply(resolve={"transaction": TXN, "commit": True, "succeeded": True})
 
     def restart(self) -> list[tuple[bytes, bytes]]:
-        """From its rows alone, which pass as a snapshot."""
+        """Reload the state machine from its rows, validate the rows as a snapshot, and return them."""
         self.machine.before_freeze()
         self.machine = StateMachine(self.machine.table)
         return list(checked(self.machine.table.scan(b"", None), Position(self.machine.applied, 1)))
 
 
-def test_key_stays_for_its_whole_time_and_until_an_entry_ends_it() -> None:
-    """Other entries of any age end nothing."""
+def test_key_lives_for_full_ttl_and_until_expire_command() -> None:
+    """Other commands do not expire keys, however late their lease time is."""
     shard = Shard()
     shard.apply(put={"key": b"k", "ttl_ms": 100}, age_ms=1_000)
     assert shard.keys_at(1_100) == [b"k"]
@@ -63,8 +63,8 @@ def test_key_stays_for_its_whole_time_and_until_an_entry_ends_it() -> None:
     assert shard.keys_at(5_000) == []
 
 
-def test_keys_that_a_transaction_has_locked_expire_behind_its_end() -> None:
-    """Others do not wait for them."""
+def test_locked_keys_expire_after_transaction_resolves() -> None:
+    """Unlocked keys expire without waiting for the locked ones."""
     shard = Shard()
     lease = shard.apply(grant={"ttl_ms": 100}).lease
     for put in ({"key": b"a", "ttl_ms": 100}, {"key": b"b", "lease": lease}, {"key": b"c", "ttl_ms": 200}):
@@ -75,8 +75,8 @@ def test_keys_that_a_transaction_has_locked_expire_behind_its_end() -> None:
     assert (shard.keys_at(999), shard.machine.expiry.is_idle) == ([], True)
 
 
-def test_lease_that_ends_between_vote_and_commit_takes_the_key_with_it() -> None:
-    """The vote stands, also when it is asked for again, and the lease does not come back."""
+def test_lease_revoked_between_prepare_and_commit_deletes_key() -> None:
+    """A repeated prepare returns the same vote, and the commit does not revive the lease."""
     shard = Shard()
     lease = shard.apply(grant={"ttl_ms": 5_000}).lease
     then = [{"put": {"key": b"{k}", "lease": lease, "sequential": True}}]
@@ -89,8 +89,8 @@ def test_lease_that_ends_between_vote_and_commit_takes_the_key_with_it() -> None
     assert shard.keys_at(0) == []
 
 
-def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> None:
-    """A backup whose cut contains the commit has the new value with the old time, before the shard has applied it."""
+def test_prepared_keep_ttl_write_keeps_expiry_across_restart_and_backup() -> None:
+    """A backup that includes the commit has the new value and the old expiry before the shard applies it."""
     shard = Shard()
     shard.apply(put={"key": b"k", "value": b"old", "ttl_ms": 1_000})
     shard.prepare(then=[{"put": {"key": b"k", "value": b"new", "keep_ttl": True}}])
@@ -105,8 +105,8 @@ def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> 
     assert (shard.keys_at(1_000), shard.keys_at(1_001)) == ([b"k"], [])
 
 
-def test_kept_lease_that_is_revoked_between_vote_and_commit_takes_the_key_with_it() -> None:
-    """The lock delays the deletion, and the commit must not save the key from it."""
+def test_keep_ttl_write_does_not_save_key_from_revoked_lease() -> None:
+    """The lease is revoked between prepare and commit. The lock only delays the deletion."""
     shard = Shard()
     lease = shard.apply(grant={"ttl_ms": 5_000}).lease
     shard.apply(put={"key": b"k", "lease": lease})
@@ -116,8 +116,8 @@ def test_kept_lease_that_is_revoked_between_vote_and_commit_takes_the_key_with_i
     assert (shard.keys_at(0), shard.machine.expiry.is_idle) == ([], True)
 
 
-def test_key_that_has_expired_leaves_no_ttl_to_keep() -> None:
-    """The write makes a new key, which gets its own `ttl_ms`. A retry of that write does not move the time."""
+def test_keep_ttl_on_expired_key_uses_new_ttl() -> None:
+    """The write creates a new key with its own `ttl_ms`. A retry of the write does not extend the TTL."""
     shard = Shard()
     shard.apply(put={"key": b"k", "ttl_ms": 100})
     assert shard.keys_at(200) == []
@@ -127,8 +127,8 @@ def test_key_that_has_expired_leaves_no_ttl_to_keep() -> None:
     assert (shard.keys_at(700), shard.keys_at(701)) == ([b"k"], [])
 
 
-def test_sequential_key_that_its_branch_writes_besides_is_refused() -> None:
-    """Nobody can tell before its entry has an index."""
+def test_sequential_key_colliding_with_write_in_same_branch_is_rejected() -> None:
+    """The collision can be detected only at apply time, when the entry's index is known."""
     then = [
         {"put": {"key": b"{k}", "sequential": True, "ttl_ms": 100}},
         {"delete": {"key": sequential_key(b"{k}", 1)}},
@@ -137,7 +137,7 @@ def test_sequential_key_that_its_branch_writes_besides_is_refused() -> None:
 
 
 def test_eventual_write_that_races_an_expiry_is_not_superseded() -> None:
-    """A session that was refreshed in its last moment lives on, from its place in the log."""
+    """A key that is refreshed just before it expires survives. Its TTL counts from when it is sequenced."""
     shard = Shard()
     shard.apply(put={"key": b"k", "ttl_ms": 100})
     assert shard.keys_at(200) == []
@@ -156,10 +156,10 @@ def test_eventual_write_that_races_an_expiry_is_not_superseded() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(
+def test_expiry_is_deterministic_across_restarts_and_leader_lookahead(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 13, where more is due than an entry takes; in the end no row of expiry is left."""
+    """This is invariant 13, with more keys due than one entry can expire. No expiry rows may remain."""
     monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
     rng = random.Random(seed)
     leader = Shard()

@@ -1,13 +1,20 @@
-"""Random schedules over pure replicas: loss, duplication, reordering, slow disks, crashes; and what must hold throughout.
+"""Randomized test harness that runs pure replicas under message faults, slow disks and crashes.
 
-`python -m tests.unit.shard.random_schedule FIRST LAST` runs the seeds FIRST to LAST - 1 and prints those that fail; one seed
-alone prints what happened.
+`python -m tests.unit.shard.random_schedule FIRST LAST` runs the seeds FIRST to LAST - 1 and prints those that
+fail. With a single seed, a failure also prints the event history.
 
-Checked (Ongaro 2014, figure 3.2, and docs/guarantees.md): election safety; leader completeness; nothing applied anywhere that
-is not durable on a majority; the same entry and the same state hash at an index everywhere; acknowledged strong writes keep
-their place; strong reads see every write acknowledged before them; bounds of staleness are true; eventual writes that were
-accepted get exactly one place, each origin's in order; what replicas are said to hold they hold; what waits is counted as it
-is. At the end everything is healed, and must converge.
+The harness checks these invariants (Ongaro 2014, figure 3.2, and docs/guarantees.md):
+
+- Election Safety and Leader Completeness hold.
+- An entry is applied only when it is durable on a majority.
+- All replicas have the same entry and the same state hash at each index.
+- An acknowledged strong write keeps its log index, and every later strong read sees it.
+- Reported staleness bounds are correct.
+- Each accepted eventual write is sequenced exactly once, in the order of its origin.
+- A replica has every eventual write that it is reported to have.
+- The byte count of pending proposals is exact.
+
+At the end, all faults are healed and the replicas must converge.
 """
 
 from __future__ import annotations
@@ -36,27 +43,27 @@ DeleteCommand = replication_pb2.DeleteCommand
 
 
 class Schedule(PureCluster):
-    """One schedule; its seed decides everything."""
+    """A cluster that runs a sequence of random events, fully determined by the seed."""
 
     def __init__(self, seed: int) -> None:
-        dice = random.Random(seed)
-        nodes = dice.choice((3, 3, 5))
-        retained = dice.choice((0, 2, 4096))
-        super().__init__(nodes, seed, RaftSettings(leader_lease=dice.random() < 0.4), retained)
-        self.dice = dice
-        self.drifts = dice.random() < 0.5
+        rng = random.Random(seed)
+        nodes = rng.choice((3, 3, 5))
+        retained = rng.choice((0, 2, 4096))
+        super().__init__(nodes, seed, RaftSettings(leader_lease=rng.random() < 0.4), retained)
+        self.rng = rng
+        self.drifts = rng.random() < 0.5
         for node in self.nodes.values():
-            node.offset = dice.uniform(0, 1000)
-            node.rate = dice.uniform(0.991, 1.009) if self.drifts else 1.0
-            node.skew_ms = dice.choice((0, 0, 300, -300, 3000))
+            node.offset = rng.uniform(0, 1000)
+            node.rate = rng.uniform(0.991, 1.009) if self.drifts else 1.0
+            node.skew_ms = rng.choice((0, 0, 300, -300, 3000))
         self.cut: dict[tuple[NodeName, NodeName], None] = {}
-        self.loss = dice.choice((0.0, 0.02, 0.1))
-        self.twice = dice.choice((0.0, 0.1))
-        self.disorder = dice.choice((0.0, 0.2, 0.6))
-        self.crash_chance = dice.choice((0.0, 0.002, 0.01))
-        self.pace = dice.choice((0.01, 0.03, 0.1))
+        self.loss = rng.choice((0.0, 0.02, 0.1))
+        self.duplication = rng.choice((0.0, 0.1))
+        self.reordering = rng.choice((0.0, 0.2, 0.6))
+        self.crash_chance = rng.choice((0.0, 0.002, 0.01))
+        self.pace = rng.choice((0.01, 0.03, 0.1))
         self.history: list[str] = []
-        # What was seen.
+        # Observations for the invariant checks.
         self.leader_of: dict[Term, NodeName] = {}
         self.committed: dict[Index, Entry] = {}
         self.hashes: dict[Index, int] = {}
@@ -72,10 +79,10 @@ class Schedule(PureCluster):
         self.placed: dict[Origin, int] = {}
         self._tokens = 0
 
-    # ---- what must hold ---------------------------------------------------------------------------------------------
+    # ---- invariants --------------------------------------------------------------------------------------
 
     def on_written(self, node: PureNode, records: Any) -> None:
-        """Follows what each disk holds."""
+        """Track the entries and eventual writes that are durable on each disk."""
         record: Record
         for record in records:
             if isinstance(record, EntryRecord):
@@ -87,53 +94,53 @@ class Schedule(PureCluster):
                 )
 
     def on_flushed(self, node: PureNode) -> None:
-        """Held writes are on disk by a flush too."""
+        """Record that the flush made the node's pending eventual writes durable."""
         for write in node.replica.holder.writes():
             self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = None
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
-        """Checks what a node became and applied."""
+        """Check the node's role change, newly applied entries and state hash."""
         raft = node.replica.raft
         if raft.role is Role.LEADER and self.leader_of.get(raft.term) != node.name:
             assert raft.term not in self.leader_of, (
-                f"{self.leader_of[raft.term]} and {node.name} lead in term {raft.term}"
+                f"{self.leader_of[raft.term]} and {node.name} are both leader in term {raft.term}"
             )
             self.leader_of[raft.term] = node.name
-            self._check_complete(node)
+            self._check_leader_completeness(node)
         before = self.seen_applied.get((node.name, node.life), raft.log.offset)
         for index in range(max(before, raft.log.offset) + 1, node.replica.applied + 1):
             self._check_applied(node, raft.log.entry(index))
         self.seen_applied[node.name, node.life] = node.replica.applied
         digest = node.replica.machine.state_hash
         assert self.hashes.setdefault(node.replica.applied, digest) == digest, (
-            f"states differ at {node.replica.applied}"
+            f"state hashes differ at index {node.replica.applied}"
         )
 
-    def _check_complete(self, node: PureNode) -> None:
+    def _check_leader_completeness(self, node: PureNode) -> None:
         log = node.replica.raft.log
         for index, entry in self.committed.items():
             if index >= log.offset:
                 assert log.term(index) == entry.term, (
-                    f"{node.name} leads without the committed entry {index} of {entry.term}"
+                    f"leader {node.name} lacks the committed entry {index} of term {entry.term}"
                 )
 
     def _check_applied(self, node: PureNode, entry: Entry) -> None:
         known = self.committed.get(entry.index)
-        assert known is None or known == entry, f"{node.name} applied another entry at {entry.index}"
+        assert known is None or known == entry, f"{node.name} applied a different entry at {entry.index}"
         if known is not None:
             return
         self.committed[entry.index] = entry
         holders = [name for name in self.names if self._holds(name, entry)]
         assert len(holders) * 2 > len(self.names), (
-            f"entry {entry.index} is applied, and durable on {holders} only"
+            f"entry {entry.index} was applied but is durable only on {holders}"
         )
-        assert node.name in holders, f"entry {entry.index} is applied on {node.name}, and not durable there"
+        assert node.name in holders, f"{node.name} applied entry {entry.index} before it was durable there"
         command = replication_pb2.Command.FromString(entry.data)
         for write in map(write_of, command.sequence.writes):
             origin = write.origin
             expected = self.placed.get(origin, 0) + 1
             assert write.sequence == expected, (
-                f"{origin} {write.sequence} got a place where {expected} was due"
+                f"write {write.sequence} of {origin} was sequenced, expected write {expected}"
             )
             self.placed[origin] = expected
 
@@ -152,7 +159,7 @@ class Schedule(PureCluster):
         return StateMachine.position(self.nodes[name].disk.store.get(SHARD, META)).index
 
     def on_reply(self, node: PureNode, reply: Reply) -> None:
-        """Checks what a local caller was told."""
+        """Record and check a reply to a local request."""
         super().on_reply(node, reply)
         token = reply.token
         result = reply.result
@@ -160,7 +167,7 @@ class Schedule(PureCluster):
             self.acknowledged.append((self.time, result.revision, self.proposed[token]))
         elif token in self.reads and isinstance(result, int):
             assert result >= self.reads[token], (
-                f"a read at {node.name} got {result}, {self.reads[token]} was acknowledged"
+                f"a read on {node.name} got index {result} after {self.reads[token]} was acknowledged"
             )
         elif isinstance(result, Write):
             self.accepted[result.origin] = result.sequence
@@ -169,14 +176,14 @@ class Schedule(PureCluster):
             ]
 
     def check_now(self) -> None:
-        """What must hold at any moment."""
+        """Check the invariants that must hold between any two events."""
         for node in self.nodes.values():
             if node.up:
                 self._check_staleness(node)
-                self._check_held(node)
-                waiting = sum(one.size_bytes for one in node.replica.waiting.by_index.values())
+                self._check_pending_writes(node)
+                waiting = sum(proposal.size_bytes for proposal in node.replica.waiting.by_index.values())
                 assert node.replica.waiting.size_bytes == waiting, (
-                    f"{node.name} counts the bytes of its proposals wrongly"
+                    f"{node.name} has a wrong byte count for its pending proposals"
                 )
 
     def _check_staleness(self, node: PureNode) -> None:
@@ -189,9 +196,9 @@ class Schedule(PureCluster):
             for at, revision, _ in self.acknowledged
             if at < since and revision > node.replica.applied
         ]
-        assert not missed, f"{node.name} says it is {bound:.3f} s behind, and lacks {missed}"
+        assert not missed, f"{node.name} reports a staleness of {bound:.3f} s but lacks revisions {missed}"
 
-    def _check_held(self, node: PureNode) -> None:
+    def _check_pending_writes(self, node: PureNode) -> None:
         holder = node.replica.holder
         machine = node.replica.machine
         held = {(w.origin.node, w.origin.incarnation, w.sequence): None for w in holder.writes()}
@@ -201,20 +208,20 @@ class Schedule(PureCluster):
                     machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1
                 ):
                     assert (name, life, sequence) in held, (
-                        f"{node.name} says that it holds {name}.{life}.{sequence}"
+                        f"{node.name} reports holding write {name}.{life}.{sequence} but does not have it"
                     )
         me = node.replica.me
         for sequence in range(self.placed.get(me, 0) + 1, self.accepted.get(me, 0) + 1):
-            said = holder.replicas_holding(sequence)
-            true = sum((*me, sequence) in disk for disk in self.disk_eventual.values())
-            assert said <= true, f"{me} {sequence} is said to be on {said} replicas, it is on {true}"
+            reported = holder.replicas_holding(sequence)
+            actual = sum((*me, sequence) in disk for disk in self.disk_eventual.values())
+            assert reported <= actual, f"{me} {sequence} is on {actual} replicas, but {reported} are reported"
 
-    # ---- what happens -----------------------------------------------------------------------------------------------
+    # ---- random events -----------------------------------------------------------------------------------
 
     def step(self) -> None:
-        """One random event."""
-        dice = self.dice
-        self.time += dice.random() * self.pace
+        """Run one random event."""
+        rng = self.rng
+        self.time += rng.random() * self.pace
         actions: tuple[tuple[float, Callable[[], None]], ...] = (
             (0.38, self._deliver),
             (0.20, self._write_some),
@@ -224,148 +231,148 @@ class Schedule(PureCluster):
             (0.04, self._eventual),
             (0.04, self._spread_some),
             (0.03, self._flush_some),
-            (0.02, self._rare),
+            (0.02, self._rare_event),
             (0.03, self._restart_some),
         )
-        pick = dice.random()
+        pick = rng.random()
         for weight, action in actions:
             pick -= weight
             if pick < 0:
                 action()
                 break
-        if dice.random() < self.crash_chance:
+        if rng.random() < self.crash_chance:
             self._crash_some()
         if len(self.network) > 80:
-            self.drop(dice.choice(self.network))
-        if dice.random() < 0.1:
+            self.drop(rng.choice(self.network))
+        if rng.random() < 0.1:
             self.check_now()
 
-    def _say(self, what: str) -> None:
+    def _record(self, what: str) -> None:
         self.history.append(f"{self.time:.3f} {what}")
 
-    def _some(self) -> PureNode:
-        return self.nodes[self.dice.choice(self.names)]
+    def _random_node(self) -> PureNode:
+        return self.nodes[self.rng.choice(self.names)]
 
     def _token(self) -> int:
         self._tokens += 1
         return self._tokens
 
     def _deliver(self) -> None:
-        for _ in range(self.dice.choice((1, 2, 4, 8))):
+        for _ in range(self.rng.choice((1, 2, 4, 8))):
             if self.network:
                 self._deliver_one()
 
     def _deliver_one(self) -> None:
-        dice = self.dice
-        at = dice.randrange(len(self.network)) if dice.random() < self.disorder else 0
+        rng = self.rng
+        at = rng.randrange(len(self.network)) if rng.random() < self.reordering else 0
         message = self.network[at]
-        if (message.source, message.to) in self.cut or dice.random() < self.loss:
-            self._say(f"drop {describe(message)}")
+        if (message.source, message.to) in self.cut or rng.random() < self.loss:
+            self._record(f"drop {describe(message)}")
             self.drop(message)
         else:
-            self._say(describe(message))
-            self.deliver(message, keep=dice.random() < self.twice)
+            self._record(describe(message))
+            self.deliver(message, keep=rng.random() < self.duplication)
 
     def _write_some(self) -> None:
-        node = self._some()
+        node = self._random_node()
         if node.up and node.pending:
-            count = self.dice.choice((1, 100, 100))
-            self._say(f"durable {node.name} {count}")
+            count = self.rng.choice((1, 100, 100))
+            self._record(f"durable {node.name} {count}")
             self.durable(node.name, count)
 
     def _tick_some(self) -> None:
         for name in self.names:
-            if self.nodes[name].up and self.dice.random() < 0.7:
+            if self.nodes[name].up and self.rng.random() < 0.7:
                 self.tick(name)
 
     def _beat_some(self) -> None:
         for name in self.leaders():
-            self._say(f"beat {name}")
+            self._record(f"beat {name}")
             self.beat(name)
 
     def _client(self) -> None:
         leaders = self.leaders()
-        name = self.dice.choice(leaders) if leaders and self.dice.random() < 0.9 else self._some().name
+        name = self.rng.choice(leaders) if leaders and self.rng.random() < 0.9 else self._random_node().name
         if not self.nodes[name].up:
             return
         token = self._token()
-        if self.dice.random() < 0.35:
+        if self.rng.random() < 0.35:
             self.reads[token] = max((revision for _, revision, _ in self.acknowledged), default=0)
-            self._say(f"read {name} #{token}")
+            self._record(f"read {name} #{token}")
             self.read(name, token)
             return
-        key = self.dice.choice(KEYS)
-        if self.dice.random() < 0.3:
+        key = self.rng.choice(KEYS)
+        if self.rng.random() < 0.3:
             command = replication_pb2.Command(delete=DeleteCommand(key=key))
         else:
             command = replication_pb2.Command(put=PutCommand(key=key, value=b"%d" % token))
-            if self.dice.random() < 0.2:
-                command.put.if_revision = self.dice.choice((0, len(self.committed)))
+            if self.rng.random() < 0.2:
+                command.put.if_revision = self.rng.choice((0, len(self.committed)))
         self.proposed[token] = (command.put.key + command.put.value) or command.delete.key
-        self._say(f"propose {name} #{token}")
+        self._record(f"propose {name} #{token}")
         self.propose(name, command, token)
 
     def _eventual(self) -> None:
-        node = self._some()
+        node = self._random_node()
         if node.up:
-            value = None if self.dice.random() < 0.3 else b"e"
-            self._say(f"accept {node.name}")
-            self.accept(node.name, self.dice.choice(KEYS), value, self._token())
+            value = None if self.rng.random() < 0.3 else b"e"
+            self._record(f"accept {node.name}")
+            self.accept(node.name, self.rng.choice(KEYS), value, self._token())
 
     def _spread_some(self) -> None:
-        self.spread(self._some().name)
+        self.spread(self._random_node().name)
 
     def _flush_some(self) -> None:
-        node = self._some()
-        self._say(f"flush {node.name}")
-        self.flush(node.name, cut=self.dice.random() < 0.8)
+        node = self._random_node()
+        self._record(f"flush {node.name}")
+        self.flush(node.name, cut=self.rng.random() < 0.8)
 
     def _crash_some(self) -> None:
-        node = self._some()
+        node = self._random_node()
         if node.up:
-            written = self.dice.randrange(len(node.pending) + 1)
-            self._say(f"crash {node.name} after {written} writes")
+            written = self.rng.randrange(len(node.pending) + 1)
+            self._record(f"crash {node.name} after {written} writes")
             self.crash(node.name, written)
 
     def _restart_some(self) -> None:
-        node = self._some()
+        node = self._random_node()
         if not node.up:
-            self._say(f"start {node.name}")
+            self._record(f"start {node.name}")
             self.start(node.name)
 
-    def _rare(self) -> None:
-        dice = self.dice
-        node = self._some()
-        what = dice.randrange(6)
+    def _rare_event(self) -> None:
+        rng = self.rng
+        node = self._random_node()
+        what = rng.randrange(6)
         if what == 0:
-            self.cut = {(a, b): None for a in self.names for b in self.names if dice.random() < 0.3}
-            self._say(f"cut {list(self.cut)}")
+            self.cut = {(a, b): None for a in self.names for b in self.names if rng.random() < 0.3}
+            self._record(f"cut {list(self.cut)}")
         elif what == 1:
             self.cut.clear()
-            self._say("heal")
+            self._record("heal")
         elif not node.up:
             return
         elif what == 2:
             for name in self.leaders():
-                self._say(f"hand over {name} to {node.name}")
+                self._record(f"transfer leadership from {name} to {node.name}")
                 self.hand_over(name, node.name)
         elif what == 3:
-            stalled = dice.random() < 0.5
-            self._say(f"stall {node.name} {stalled}")
+            stalled = rng.random() < 0.5
+            self._record(f"stall {node.name} {stalled}")
             node.replica.raft.on_disk_stalled(stalled, self.now(node.name))
             self.drain(node)
         elif what == 4:
-            other = self._some().name
-            self._say(f"{node.name} hears that {other} failed")
+            other = self._random_node().name
+            self._record(f"{node.name} is notified that {other} failed")
             node.replica.raft.on_node_failed(other, self.now(node.name))
             self.drain(node)
         else:
-            self._say(f"collect {node.name}")
+            self._record(f"collect {node.name}")
             node.replica.maybe_collect(self.names, self.now(node.name))
             self.drain(node)
 
     def heal(self) -> None:
-        """Everything works again: one leader, one state, nothing left to do."""
+        """Remove all faults and run until the cluster has one leader and all replicas have converged."""
         self.cut.clear()
         for name in self.names:
             if not self.nodes[name].up:
@@ -384,7 +391,7 @@ class Schedule(PureCluster):
                 for message in list(self.network):
                     self.deliver(message)
             self.check_now()
-        assert self._is_settled(), f"not settled after {HEAL_TIME} s: {self.state()}"
+        assert self._is_settled(), f"the cluster did not converge in {HEAL_TIME} s: {self.state()}"
 
     def _is_settled(self) -> bool:
         replicas = [node.replica for node in self.nodes.values()]
@@ -397,45 +404,47 @@ class Schedule(PureCluster):
         )
 
     def check_end(self) -> None:
-        """After healing: nothing that was promised is missing."""
+        """Check that no acknowledged write was lost and that all replicas have the same state."""
         machine = self.nodes["1"].replica.machine
         for _, revision, wanted in self.acknowledged:
             command = replication_pb2.Command.FromString(self.committed[revision].data)
             assert ((command.put.key + command.put.value) or command.delete.key) == wanted, (
-                f"{revision} is another write"
+                f"the entry at revision {revision} is not the acknowledged write"
             )
         for origin, sequence in self.accepted.items():
-            assert machine.sequenced[origin] >= sequence, f"{origin} {sequence} was accepted, and is lost"
+            assert machine.sequenced[origin] >= sequence, f"accepted write {sequence} of {origin} was lost"
         for node in self.nodes.values():
             assert node.replica.machine.sequenced.encode() == machine.sequenced.encode()
             assert node.replica.machine.state_hash == machine.state_hash
 
     def state(self) -> str:
-        """For messages."""
+        """Describe the state of every node, for failure messages."""
         return "; ".join(
-            f"{node.name} {node.replica.raft.role.value} term {node.replica.raft.term} commit {node.replica.raft.commit} "
-            f"log ({node.replica.raft.log.offset}, {node.replica.raft.log.last_index}] applied {node.replica.applied} "
-            f"holds {node.replica.holder.size} {node.replica.raft.progress}"
+            f"{node.name} {node.replica.raft.role.value} term {node.replica.raft.term} "
+            f"commit {node.replica.raft.commit} "
+            f"log ({node.replica.raft.log.offset}, {node.replica.raft.log.last_index}] "
+            f"applied {node.replica.applied} "
+            f"pending {node.replica.holder.size} {node.replica.raft.progress}"
             for node in self.nodes.values()
         )
 
     def run(self, steps: int) -> None:
-        """The whole schedule."""
+        """Run `steps` random events, heal the cluster and check the final state."""
         self.start_all()
         for _ in range(steps):
             self.step()
-        self._say("---- heal")
+        self._record("---- heal")
         self.heal()
         self.check_end()
 
 
 def describe(message: Message) -> str:
-    """A line for people."""
+    """Format a message as one line of the event history."""
     return f"{message.source}->{message.to} {message.kind} {str(message.body)[:150]!r}"
 
 
 def main() -> None:
-    """See the module's text."""
+    """Run the seeds given on the command line and print the failures."""
     first = int(sys.argv[1])
     last = int(sys.argv[2]) if len(sys.argv) > 2 else int(sys.argv[1]) + 1
     steps = int(sys.argv[3]) if len(sys.argv) > 3 else 500

@@ -1,4 +1,7 @@
-"""A retry executes nothing twice: each rule by an example. `test_client_sessions_random.py` plays all of them at random."""
+"""Tests of request deduplication by client sessions, one example per rule.
+
+`test_client_sessions_random.py` combines the same rules at random.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +32,19 @@ A, B, C = (bytes([number]) * 16 for number in range(3))
 
 def write(
     machine: Machine,
-    name: RequestId,
+    request_id: RequestId,
     value: bytes = b"v",
     if_revision: int | None = None,
     hlc: int = NOW,
     key: bytes = b"k",
 ) -> object:
-    """A strong put under a client's name."""
+    """Apply a strong put with a request id."""
     command = replication_pb2.PutCommand(key=key, value=value, if_revision=if_revision)
-    return machine.do(Command(put=command), hlc, name)
+    return machine.do(Command(put=command), hlc, request_id)
 
 
-def test_retry_of_a_write_is_answered_with_its_first_result() -> None:
-    """Whatever has happened to the key since."""
+def test_retried_write_returns_first_result() -> None:
+    """The result does not depend on later writes to the key."""
     machine = Machine()
     assert write(machine, request(A, 1)) == WriteResult(1, False)
     machine.put(value=b"other")
@@ -49,8 +52,7 @@ def test_retry_of_a_write_is_answered_with_its_first_result() -> None:
     assert machine.value() == b"other"
 
 
-def test_retry_of_a_delete_says_whether_it_found_the_key_first() -> None:
-    """By now it is gone in any case."""
+def test_retried_delete_reports_that_first_attempt_found_key() -> None:
     machine = Machine()
     machine.put()
     command = Command(delete=replication_pb2.DeleteCommand(key=b"k"))
@@ -59,46 +61,46 @@ def test_retry_of_a_delete_says_whether_it_found_the_key_first() -> None:
     assert machine.do(command, request=request(A, 1)) == WriteResult(2, True)
 
 
-def test_retry_of_a_failed_comparison_fails_as_before() -> None:
-    """A failed comparison is a result: it would hold by now, and must not execute."""
+def test_retried_failed_compare_fails_again() -> None:
+    """A failed compare is a recorded result, so the retry must not execute even if it would now succeed."""
     machine = Machine()
     first = write(machine, request(A, 1), if_revision=2)
     machine.put()
     machine.put()
     assert machine.version(b"k").revision == 3  # type: ignore[union-attr]
-    for one in (machine, machine.reloaded()):
-        again = write(one, request(A, 1), if_revision=3)
+    for replica in (machine, machine.reloaded()):
+        again = write(replica, request(A, 1), if_revision=3)
         assert isinstance(first, CompareFailed)
         assert isinstance(again, CompareFailed)
         assert (again.message, again.metadata) == (first.message, first.metadata)
 
 
-def test_failed_comparison_answered_again_is_an_error_of_its_own() -> None:
-    """Errors carry tracebacks: none is kept to be raised twice."""
+def test_each_retry_of_failed_compare_gets_new_exception() -> None:
+    """An exception accumulates a traceback, so the same object must not be raised twice."""
     machine = Machine()
     write(machine, request(A, 1), if_revision=2)
     assert write(machine, request(A, 1)) is not write(machine, request(A, 1))
 
 
-def test_retry_of_a_transaction_is_answered_with_its_first_response() -> None:
-    """Also one without results: nothing compared equal, and there was nothing else to do."""
+def test_retried_transaction_returns_first_response() -> None:
+    """This includes the empty response of a transaction whose compare failed and that has no else branch."""
     machine = Machine()
     exists = kv_pb2.Compare(key=b"k", exists=True)
-    one = part(put(), get())
+    txn_part = part(put(), get())
     nothing = part(compare=[exists])
-    first = machine.transact(one, request=request(A, 1))
+    first = machine.transact(txn_part, request=request(A, 1))
     empty = machine.transact(part(compare=[kv_pb2.Compare(key=b"x", exists=True)]), request=request(A, 2))
     assert not kv_pb2.TxnResponse.FromString(empty.response).succeeded
     machine.delete()
     machine = machine.reloaded()
-    assert machine.transact(one, request=request(A, 1)) == first
+    assert machine.transact(txn_part, request=request(A, 1)) == first
     machine.put(b"x")
     assert machine.transact(nothing, request=request(A, 2)) == empty
     assert machine.value() is None
 
 
-def test_refused_write_tried_again_under_its_name_executes() -> None:
-    """Refused is not executed: a lock was in the way, and now it is not."""
+def test_write_blocked_by_lock_executes_on_retry() -> None:
+    """A blocked write did not execute, so no result is recorded for its request id."""
     machine = Machine()
     machine.prepare(txn(1), part(put()))
     assert write(machine, request(A, 1)) == Locked((txn(1),))
@@ -106,26 +108,26 @@ def test_refused_write_tried_again_under_its_name_executes() -> None:
     assert write(machine, request(A, 1)) == WriteResult(4, False)
 
 
-def test_transaction_whose_reads_are_too_large_tried_again_may_execute(
+def test_transaction_rejected_for_result_size_executes_on_retry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Refused for what it would return, it has changed nothing, and its name is free."""
+    """The rejected attempt changes nothing and does not use up its request id."""
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 60)
     machine = Machine()
     machine.put(b"large", bytes(90))
-    one = part(put(), get(b"large"))
-    assert isinstance(machine.transact(one, request=request(A, 1)), Exception)
+    txn_part = part(put(), get(b"large"))
+    assert isinstance(machine.transact(txn_part, request=request(A, 1)), Exception)
     assert machine.value() is None
     machine.delete(b"large")
-    assert isinstance(machine.transact(one, request=request(A, 1)), TxnResult)
+    assert isinstance(machine.transact(txn_part, request=request(A, 1)), TxnResult)
     assert machine.value() == b"t"
 
 
-# ---- what is refused ------------------------------------------------------------------------------------------------
+# ---- rejected requests -----------------------------------------------------------------------------------
 
 
-def test_request_acknowledged_before_is_refused_and_not_executed() -> None:
-    """Its result is forgotten, so that nobody knows; the other results stay."""
+def test_retry_of_acknowledged_request_is_rejected() -> None:
+    """The shard drops a result once the client acknowledges it, and keeps the later results."""
     machine = Machine()
     for sequence in (1, 2, 3):
         write(machine, request(A, sequence, acknowledged=max(0, sequence - 2)))
@@ -135,8 +137,8 @@ def test_request_acknowledged_before_is_refused_and_not_executed() -> None:
     assert write(machine, request(A, 2)) == WriteResult(2, True)
 
 
-def test_request_below_a_full_window_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oldest eighth goes, and at least one; the rest is answered."""
+def test_request_evicted_from_full_dedup_window_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full window evicts its oldest eighth, and at least one result."""
     monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_MAX", 16)
     machine = Machine()
     for sequence in range(1, 18):
@@ -146,18 +148,18 @@ def test_request_below_a_full_window_is_refused(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize(("ahead", "refused"), [(SKEW, False), (SKEW + 1, True)])
-def test_request_from_a_clock_too_far_ahead_is_refused(ahead: int, refused: bool) -> None:
-    """It would keep its session's end, and the horizon, in the future."""
+def test_request_from_clock_too_far_ahead_is_rejected(ahead: int, refused: bool) -> None:
+    """Accepting the request would move the session's expiry and the eviction horizon into the future."""
     machine = Machine()
     outcome = write(machine, request(A, 1, started=NOW + ahead))
     assert isinstance(outcome, SessionExpired) is refused
     assert machine.value() == (None if refused else b"v")
 
 
-def test_session_beyond_the_bound_is_forgotten_and_its_retries_are_refused(
+def test_session_limit_evicts_longest_idle_session_and_rejects_its_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The longest idle goes; who starts anew with the clock that the error names goes on."""
+    """The evicted client can continue with a new request that uses the clock from the error."""
     monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 2)
     machine = Machine()
     write(machine, request(A, 1, started=NOW), hlc=NOW)
@@ -171,22 +173,22 @@ def test_session_beyond_the_bound_is_forgotten_and_its_retries_are_refused(
     assert write(machine, request(B, 2, started=clock), hlc=NOW + 5) == WriteResult(6, True)
 
 
-def test_session_that_came_back_refuses_what_its_earlier_life_executed(
+def test_recreated_session_rejects_requests_from_before_eviction(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The client's newer request makes the session known again; its older ones must not slip in behind it."""
+    """A newer request recreates the session. Retries of older requests must still not execute again."""
     monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
     machine = Machine()
     write(machine, request(A, 1, started=NOW), hlc=NOW)
     write(machine, request(B, 1, started=NOW + 1), hlc=NOW + 1)
     write(machine, request(A, 2, started=NOW + 2), b"new", hlc=NOW + 2)
-    for one in (machine, machine.reloaded()):
-        assert isinstance(write(one, request(A, 1, started=NOW), b"twice", hlc=NOW + 3), SessionExpired)
-        assert one.value() == b"new"
+    for replica in (machine, machine.reloaded()):
+        assert isinstance(write(replica, request(A, 1, started=NOW), b"twice", hlc=NOW + 3), SessionExpired)
+        assert replica.value() == b"new"
 
 
-def test_session_idle_for_long_is_forgotten_by_the_shards_time() -> None:
-    """By the entries' stamps, no clock; at the very moment it is still known."""
+def test_idle_session_expires_by_entry_timestamps() -> None:
+    """Expiry uses no local clock. At exactly the idle limit, the session still exists."""
     machine = Machine()
     write(machine, request(A, 1))
     assert write(machine, request(A, 1), hlc=NOW + IDLE) == WriteResult(1, False)
@@ -195,8 +197,11 @@ def test_session_idle_for_long_is_forgotten_by_the_shards_time() -> None:
     assert isinstance(write(machine.reloaded(), request(A, 1), hlc=NOW + IDLE + 1), SessionExpired)
 
 
-def test_session_whose_clock_is_ahead_refuses_its_retry_once_forgotten() -> None:
-    """Its activity counts from its own clock where that is later: else the retry would be above the horizon."""
+def test_expired_session_with_fast_clock_rejects_retry() -> None:
+    """A session's last activity uses the client's clock if that is later than the shard's.
+
+    Otherwise the retry would be above the eviction horizon and would execute again.
+    """
     machine = Machine()
     write(machine, request(A, 1, started=NOW + SKEW))
     later = NOW + SKEW + IDLE + 1
@@ -204,22 +209,22 @@ def test_session_whose_clock_is_ahead_refuses_its_retry_once_forgotten() -> None
     assert machine.value() == b"v"
 
 
-def test_shards_time_goes_never_back_with_a_leaders_clock() -> None:
-    """A new leader's clock may be behind: a session that was forgotten stays so."""
+def test_expired_session_stays_expired_when_leader_clock_goes_back() -> None:
+    """A new leader's clock may lag, but the shard's time never decreases."""
     machine = Machine()
     write(machine, request(A, 1))
     write(machine, request(B, 1, started=NOW + IDLE + 1), hlc=NOW + IDLE + 1)
     assert isinstance(write(machine, request(A, 1)), SessionExpired)
 
 
-def test_results_of_all_clients_too_large_forget_the_longest_idle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Answers of transactions may be large; the client that was active last keeps its own."""
+def test_total_result_size_limit_evicts_longest_idle_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The most recently active client keeps its results."""
     monkeypatch.setattr(limits, "CLIENT_RESULTS_SIZE_BYTES_MAX", 1_000)
     machine = Machine()
     machine.put(b"large", bytes(400))
     read = part(put(), get(b"large"))
-    for name in (request(A, 1), request(B, 1)):
-        machine.transact(read, NOW, name)
+    for request_id in (request(A, 1), request(B, 1)):
+        machine.transact(read, NOW, request_id)
     assert isinstance(machine.transact(read, NOW, request(A, 1)), SessionExpired)
     machine = machine.reloaded()
     machine.transact(read, NOW, request(B, 2, started=NOW + 1))
@@ -227,8 +232,8 @@ def test_results_of_all_clients_too_large_forget_the_longest_idle(monkeypatch: p
     assert len(machine.clients) == 1
 
 
-def test_results_of_one_client_too_large_forget_its_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where it is the only one; other clients lose nothing by it."""
+def test_per_session_size_limit_evicts_oldest_result_of_that_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other sessions keep their results."""
     monkeypatch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", 1_200)
     machine = Machine()
     machine.put(b"large", bytes(400))
@@ -240,13 +245,13 @@ def test_results_of_one_client_too_large_forget_its_oldest(monkeypatch: pytest.M
     machine.transact(read, NOW, request(B, 3))
     assert isinstance(machine.transact(read, NOW, request(B, 1)), SessionExpired)
     assert [
-        isinstance(machine.transact(read, NOW, one), TxnResult)
-        for one in (request(A, 1), request(B, 2), request(B, 3))
+        isinstance(machine.transact(read, NOW, item), TxnResult)
+        for item in (request(A, 1), request(B, 2), request(B, 3))
     ] == [True] * 3
 
 
-def test_clock_of_a_refusal_is_above_the_horizon_and_the_shards_time() -> None:
-    """A new request that carries it is neither too old nor too far ahead."""
+def test_session_expired_error_carries_usable_clock() -> None:
+    """A new request that uses this clock is neither too old nor too far ahead."""
     machine = Machine()
     write(machine, request(A, 1))
     refused = write(machine, request(A, 1), hlc=NOW + 2 * IDLE)
@@ -255,11 +260,11 @@ def test_clock_of_a_refusal_is_above_the_horizon_and_the_shards_time() -> None:
     assert refused.definite
 
 
-# ---- transactions over several shards -------------------------------------------------------------------------------
+# ---- cross-shard transactions ----------------------------------------------------------------------------
 
 
-def test_decision_of_an_executed_request_aborts_and_answers_what_was_executed() -> None:
-    """The client's second attempt came under another transaction: its writes have no effect."""
+def test_decide_for_executed_request_aborts_and_returns_first_response() -> None:
+    """The client's retry runs as a second transaction, whose writes must have no effect."""
     machine = Machine()
     first = kv_pb2.TxnResponse(succeeded=True, transaction_id="1").SerializeToString()
     machine.prepare(txn(1), part(put(value=b"first")))
@@ -270,8 +275,8 @@ def test_decision_of_an_executed_request_aborts_and_answers_what_was_executed() 
     assert (machine.value(), bool(machine.transactions.locks)) == (b"first", False)
 
 
-def test_decision_of_an_expired_request_aborts_and_says_so() -> None:
-    """Nobody can know whether it was executed: it is not executed now, and the locks go."""
+def test_decide_for_expired_request_aborts_with_session_expired() -> None:
+    """The shard cannot know if the request executed before, so it aborts and releases the locks."""
     machine = Machine()
     machine.prepare(txn(1), part(delete()))
     decision = machine.decide(txn(1), request=request(A, 1, started=NOW + SKEW + 1))
@@ -280,8 +285,8 @@ def test_decision_of_an_expired_request_aborts_and_says_so() -> None:
 
 
 @pytest.mark.parametrize("if_revision", [None, 7])
-def test_decision_of_a_request_that_was_no_transaction_is_refused(if_revision: int | None) -> None:
-    """Its result is none of a transaction: tried again it would never end."""
+def test_decide_with_request_id_of_simple_write_is_rejected(if_revision: int | None) -> None:
+    """The recorded result is not a transaction response, so retrying could never succeed."""
     machine = Machine()
     write(machine, request(A, 1), if_revision=if_revision, key=b"other")
     machine.prepare(txn(1), part(put()))
@@ -290,8 +295,8 @@ def test_decision_of_a_request_that_was_no_transaction_is_refused(if_revision: i
     assert (decision.executed, machine.value(), bool(machine.transactions.locks)) == (None, None, False)  # type: ignore[attr-defined]
 
 
-def test_request_of_a_transaction_that_was_aborted_may_be_tried_again() -> None:
-    """Only what is committed is a result."""
+def test_request_of_aborted_transaction_can_be_retried() -> None:
+    """Only a commit records a result for the request id."""
     machine = Machine()
     machine.prepare(txn(1), part(put()))
     machine.decide(txn(1), commit=False)
@@ -301,8 +306,7 @@ def test_request_of_a_transaction_that_was_aborted_may_be_tried_again() -> None:
     assert machine.transact(part(), request=request(A, 1)) == TxnResult(b"r")
 
 
-def test_repeated_decision_records_its_request_once() -> None:
-    """The answer of the first stands, and no second result is counted."""
+def test_repeated_decide_records_result_once() -> None:
     machine = Machine()
     machine.prepare(txn(1), part(put()))
     machine.decide(txn(1), request=request(A, 1), response=b"r")

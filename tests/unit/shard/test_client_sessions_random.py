@@ -1,4 +1,4 @@
-"""Exactly once under arbitrary requests, retries, acknowledgements, evictions, idle times, and reloads."""
+"""Property test of request deduplication under random retries, acknowledgements, evictions and reloads."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ SESSIONS_MAX = 2
 RESULTS_MAX = 3
 SIZE_MAX = 5 * RESULT_OVERHEAD_BYTES
 RESULT_SIZE_BYTES = RESULT_OVERHEAD_BYTES + 40
-"""At most."""
+"""Upper bound on the size of one result."""
 SESSIONS = tuple(bytes([number]) * 16 for number in range(3))
 
 
 class Step(NamedTuple):
-    """A client sends a request, maybe again, at the leader's time of `passed` later."""
+    """One attempt of a request, sent after the leader's clock has advanced by `passed`."""
 
     session: bytes
     sequence: int
@@ -54,11 +54,11 @@ STEPS = st.lists(
 
 
 @dataclass
-class Life:
-    """One life of a session, as its requests show it: from its first one to its being forgotten."""
+class SessionModel:
+    """The model of one incarnation of a session, from its first request until its eviction."""
 
-    kept: object
-    """What the shard has of it."""
+    stored: object
+    """The shard's own record of the session."""
     after: int
     active_at: int = 0
     acknowledged: int = 0
@@ -66,17 +66,17 @@ class Life:
 
 
 class Clients:
-    """Clients who send the same request in every attempt, and what they may expect."""
+    """A model of clients that repeat the same request on every attempt, with the results they expect."""
 
     def __init__(self) -> None:
         self.now = BEGIN
         self.time = self.horizon = 0
         self.first: dict[tuple[bytes, int], tuple[int, str]] = {}
         self.results: dict[tuple[bytes, int], object] = {}
-        self.lives: dict[bytes, Life] = {}
+        self.models: dict[bytes, SessionModel] = {}
 
     def request(self, step: Step) -> tuple[RequestId, str]:
-        """The request's name, and what it does: both as in its first attempt."""
+        """Return the request id and the kind of command. A retry repeats the first start time and kind."""
         self.now += step.passed
         self.time = max(self.time, self.now)
         started, kind = self.first.setdefault(
@@ -84,68 +84,76 @@ class Clients:
         )
         return request(step.session, step.sequence, min(step.acknowledged, step.sequence - 1), started), kind
 
-    def check(self, machine: Machine, name: RequestId, outcome: object, changed: bool) -> None:
-        """The promises, after one attempt; `changed`: it wrote."""
-        key = (name.session, name.sequence)
+    def check(self, machine: Machine, request_id: RequestId, outcome: object, changed: bool) -> None:
+        """Check the outcome of one attempt. `changed` is true if the attempt modified the key."""
+        key = (request_id.session, request_id.sequence)
         refused = isinstance(outcome, SessionExpired)
         executes = key not in self.results and not refused
         assert changed == (executes and not isinstance(outcome, CompareFailed)), (
-            "executed, or not, against its outcome"
+            "the outcome does not match whether the key changed"
         )
         if key in self.results:
-            assert refused or shown(outcome) == shown(self.results[key])
+            assert refused or client_view(outcome) == client_view(self.results[key])
         horizon = self.horizon
-        self._check_forgotten(machine, name.session if executes else None)
-        life = self.lives.get(name.session) or self._begin(machine, name.session, horizon)
+        self._check_evictions(machine, request_id.session if executes else None)
+        model = self.models.get(request_id.session) or self._begin(machine, request_id.session, horizon)
         if executes:
             self.results[key] = outcome
-            life.active_at = max(life.active_at, self.time, name.started)
-            life.acknowledged = max(life.acknowledged, name.acknowledged)
-            life.executed.append(name.sequence)
-            self.lives[name.session] = life
+            model.active_at = max(model.active_at, self.time, request_id.started)
+            model.acknowledged = max(model.acknowledged, request_id.acknowledged)
+            model.executed.append(request_id.sequence)
+            self.models[request_id.session] = model
         elif refused and key not in self.results:
-            too_old = name.started <= life.after or name.sequence <= getattr(life.kept, "forgotten", 0)
-            assert too_old or name.started > self.time + SKEW, "a fresh request was refused without need"
+            too_old = request_id.started <= model.after or request_id.sequence <= getattr(
+                model.stored, "forgotten", 0
+            )
+            assert too_old or request_id.started > self.time + SKEW, "a valid new request was rejected"
 
-    def _begin(self, machine: Machine, session: bytes, horizon: int) -> Life:
-        """A new life remembers the horizon of its beginning: after the idle have gone, and before it displaces another."""
-        kept = machine.clients._sessions.get(session)
-        after = self.horizon if kept is None else kept.after
+    def _begin(self, machine: Machine, session: bytes, horizon: int) -> SessionModel:
+        """Model a new session.
+
+        A session records the eviction horizon at its creation, which is after idle sessions expire and before
+        it evicts another session.
+        """
+        stored = machine.clients._sessions.get(session)
+        after = self.horizon if stored is None else stored.after
         assert horizon <= after <= self.horizon
-        return Life(kept, after)
+        return SessionModel(stored, after)
 
-    def _check_forgotten(self, machine: Machine, executing: bytes | None) -> None:
-        """Sessions go only when they are idle, or too many with the one that executes now, or too large."""
-        results = sum(len(life.executed) for life in self.lives.values()) + (executing is not None)
-        sessions = len(self.lives) + (executing is not None and executing not in self.lives)
+    def _check_evictions(self, machine: Machine, executing: bytes | None) -> None:
+        """Check that sessions were evicted only for being idle or for exceeding the count or size limit."""
+        results = sum(len(model.executed) for model in self.models.values()) + (executing is not None)
+        sessions = len(self.models) + (executing is not None and executing not in self.models)
         over = sessions > SESSIONS_MAX or results * RESULT_SIZE_BYTES > SIZE_MAX
-        for session, life in list(self.lives.items()):
-            if machine.clients._sessions.get(session) is not life.kept:
-                assert over or life.active_at + IDLE < self.time, "forgotten without need"
-                self.horizon = max(self.horizon, life.active_at)
-                del self.lives[session]
+        for session, model in list(self.models.items()):
+            if machine.clients._sessions.get(session) is not model.stored:
+                assert over or model.active_at + IDLE < self.time, "a session was evicted needlessly"
+                self.horizon = max(self.horizon, model.active_at)
+                del self.models[session]
 
-    def check_whole(self, machine: Machine) -> None:
-        """What the shard remembers is what the lives say, and within its bounds."""
+    def check_sessions(self, machine: Machine) -> None:
+        """Check that the shard's sessions match the model and are within the limits."""
         clients = machine.clients
-        assert sorted(clients._sessions) == sorted(self.lives)
+        assert sorted(clients._sessions) == sorted(self.models)
         assert clients.horizon == self.horizon
         assert len(clients) <= SESSIONS_MAX
-        for session, life in self.lives.items():
-            kept = clients._sessions[session]
-            assert (kept.after, kept.active_at) == (life.after, life.active_at)
-            assert life.acknowledged <= kept.forgotten <= max([life.acknowledged, *life.executed])
-            assert set(kept.results) == {sequence for sequence in life.executed if sequence > kept.forgotten}
-            assert len(kept.results) <= RESULTS_MAX
+        for session, model in self.models.items():
+            stored = clients._sessions[session]
+            assert (stored.after, stored.active_at) == (model.after, model.active_at)
+            assert model.acknowledged <= stored.forgotten <= max([model.acknowledged, *model.executed])
+            assert set(stored.results) == {
+                sequence for sequence in model.executed if sequence > stored.forgotten
+            }
+            assert len(stored.results) <= RESULTS_MAX
 
 
-def shown(result: object) -> object:
-    """What the client sees of a result."""
+def client_view(result: object) -> object:
+    """Return the part of a result that the client sees."""
     return (result.message, result.metadata) if isinstance(result, CompareFailed) else result
 
 
 def command(kind: str) -> Command:
-    """A write of key "k": it takes effect at its own index, or compares in vain."""
+    """Return a write to key "k". The kind "compare" always fails its compare."""
     if kind == "transact":
         return Command(transact=replication_pb2.TransactCommand(part=part(put(), get())))
     expected = 999 if kind == "compare" else None
@@ -153,8 +161,8 @@ def command(kind: str) -> Command:
 
 
 @given(STEPS)
-def test_requests_sent_any_number_of_times_execute_at_most_once(steps: list[Step]) -> None:
-    """Nor is a fresh request refused but where the docs say so; a replica that reloads whenever ends with equal rows."""
+def test_retried_requests_execute_at_most_once(steps: list[Step]) -> None:
+    """New requests are rejected only in the documented cases, and reloading a replica does not change it."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client_sessions, "IDLE", IDLE)
         patch.setattr(client_sessions, "SKEW", SKEW)
@@ -168,14 +176,14 @@ def test_requests_sent_any_number_of_times_execute_at_most_once(steps: list[Step
         for machine in (live, other):
             machine.put(hlc=BEGIN)
         for step in steps:
-            name, kind = clients.request(step)
+            request_id, kind = clients.request(step)
             before = live.version(b"k")
-            outcome = live.do(command(kind), clients.now, name)
-            assert shown(other.do(command(kind), clients.now, name)) == shown(outcome) or isinstance(
-                outcome, SessionExpired
-            )
-            clients.check(live, name, outcome, live.version(b"k") != before)
-            clients.check_whole(live)
+            outcome = live.do(command(kind), clients.now, request_id)
+            assert client_view(other.do(command(kind), clients.now, request_id)) == client_view(
+                outcome
+            ) or isinstance(outcome, SessionExpired)
+            clients.check(live, request_id, outcome, live.version(b"k") != before)
+            clients.check_sessions(live)
             if step.reload:
                 other = other.reloaded()
         assert live.state_hash == other.state_hash

@@ -1,4 +1,7 @@
-"""What a leader has all replicas forget: watermarks of lives whose writes are all placed. (Tombstones: test_replica.py.)"""
+"""Tests of garbage collection of the watermarks of old node incarnations.
+
+Garbage collection of tombstones is tested in `test_replica.py`.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,11 @@ from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.raft.messages import Answer
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
-from tests.unit.shard.test_replica import led, put
+from tests.unit.shard.test_replica import cluster_with_leader, put
 
 
 def restart(cluster: PureCluster, name: str) -> None:
-    """It dies and comes back; the leader tries it again."""
+    """Crash and restart a node, and let the leader reconnect to it."""
     cluster.crash(name)
     cluster.start(name)
     cluster.time += 0.1
@@ -20,7 +23,7 @@ def restart(cluster: PureCluster, name: str) -> None:
 
 
 def restart_and_write(cluster: PureCluster, name: str, times: int) -> None:
-    """Lives of a follower, each with one eventual write."""
+    """Restart a follower `times` times, with one eventual write in each incarnation."""
     for number in range(times):
         restart(cluster, name)
         cluster.accept(name, b"k%d" % number, b"v", f"{name} {number}")
@@ -32,7 +35,7 @@ def restart_and_write(cluster: PureCluster, name: str, times: int) -> None:
 
 
 def collect(cluster: PureCluster) -> None:
-    """A second passes at the leader."""
+    """Run one round of garbage collection on the leader and replicate the result."""
     cluster.nodes["1"].replica.maybe_collect(cluster.names, cluster.now("1"))
     cluster.drain(cluster.nodes["1"])
     cluster.settle()
@@ -40,9 +43,9 @@ def collect(cluster: PureCluster) -> None:
     cluster.settle()
 
 
-def test_a_node_that_starts_often_keeps_one_entry_for_its_past() -> None:
-    """On every replica; its latest life has its own."""
-    cluster = led()
+def test_gc_merges_watermarks_of_old_incarnations() -> None:
+    """Every replica keeps one watermark for all old incarnations and one for the current incarnation."""
+    cluster = cluster_with_leader()
     restart_and_write(cluster, "3", 5)
     assert len(list(cluster.nodes["1"].replica.machine.sequenced.items())) == 5
     collect(cluster)
@@ -50,9 +53,9 @@ def test_a_node_that_starts_often_keeps_one_entry_for_its_past() -> None:
         assert dict(node.replica.machine.sequenced.items()) == {Origin("3", 5): EVERYTHING, Origin("3", 6): 1}
 
 
-def test_a_life_with_a_write_that_has_no_place_yet_is_kept() -> None:
-    """Retired too early, the write would count as a duplicate, and be lost."""
-    cluster = led()
+def test_gc_keeps_incarnation_with_unsequenced_write() -> None:
+    """If the incarnation were retired too early, its write would be dropped as a duplicate."""
+    cluster = cluster_with_leader()
     restart_and_write(cluster, "3", 2)
     cluster.accept("3", b"late", b"v", "late")
     cluster.durable("3")
@@ -60,20 +63,20 @@ def test_a_life_with_a_write_that_has_no_place_yet_is_kept() -> None:
     cluster.propose("1", put(), "w")
     cluster.settle()
     collect(cluster)
-    assert cluster.nodes["1"].replica.machine.sequenced[Origin("3", 2)] == EVERYTHING, "what may go was kept"
+    assert cluster.nodes["1"].replica.machine.sequenced[Origin("3", 2)] == EVERYTHING, "GC retired nothing"
     cluster.spread("3")
     cluster.settle()
     cluster.beat("1")
     cluster.settle()
     for node in cluster.nodes.values():
         version = node.replica.machine.version(b"late")
-        assert version is not None, f"{node.name} lacks it"
+        assert version is not None, f"{node.name} lacks the write"
         assert version.value == b"v"
 
 
-def test_a_duplicate_from_a_retired_life_changes_nothing() -> None:
-    """It is answered as held, so that its sender stops."""
-    cluster = led()
+def test_duplicate_from_retired_incarnation_is_ignored() -> None:
+    """The replica acknowledges the write so that the sender stops resending it."""
+    cluster = cluster_with_leader()
     restart_and_write(cluster, "3", 3)
     collect(cluster)
     replica = cluster.nodes["2"].replica

@@ -1,4 +1,4 @@
-"""What a transaction's part means for one shard: comparisons, results, locks, fingerprints."""
+"""Tests of evaluating one shard's part of a transaction: compares, results, locks and fingerprints."""
 
 from __future__ import annotations
 
@@ -22,37 +22,36 @@ OPERATORS = (UNSET, EQUAL, UNEQUAL, GREATER, LESS)
 
 
 def matches(machine: Machine, compares: list[Compare]) -> bool:
-    """Whether all hold."""
+    """Return True if all compares hold."""
     return ReadSet(machine).matches(compares)
 
 
 def results_of(machine: Machine, operations: Operations, revision: int) -> Results:
-    """What the operations answer."""
     return ReadSet(machine).results(operations, revision)
 
 
-def read(machine: Machine, one: Part) -> ReadSet:
-    """Everything of a part is read."""
-    reading = ReadSet(machine)
-    reading.matches(one.compare)
-    for branch in (one.then, one.otherwise):
-        reading.results(branch, 0)
-    return reading
+def read(machine: Machine, txn_part: Part) -> ReadSet:
+    """Evaluate the compares and both branches of a part, and return the read set."""
+    read_set = ReadSet(machine)
+    read_set.matches(txn_part.compare)
+    for branch in (txn_part.then, txn_part.otherwise):
+        read_set.results(branch, 0)
+    return read_set
 
 
-def fingerprint(machine: Machine, one: Part) -> int:
-    """Of everything that the part looks at."""
-    return read(machine, one).fingerprint
+def fingerprint(machine: Machine, txn_part: Part) -> int:
+    """Return the fingerprint of everything that the part reads."""
+    return read(machine, txn_part).fingerprint
 
 
 @pytest.fixture
 def machine() -> Machine:
-    """Key "k" has the value "m" at revision 2, "deleted" is deleted, "absent" was never there."""
-    made = Machine()
-    made.put(b"deleted")
-    made.put(b"k", b"m")
-    made.delete(b"deleted")
-    return made
+    """Return a state machine in which "k" is "m" at revision 2 and "deleted" has a tombstone."""
+    machine = Machine()
+    machine.put(b"deleted")
+    machine.put(b"k", b"m")
+    machine.delete(b"deleted")
+    return machine
 
 
 @pytest.mark.parametrize(
@@ -71,12 +70,12 @@ def machine() -> Machine:
         ({"exists": False}, (UNEQUAL,)),
     ],
 )
-def test_comparison_of_a_present_key_holds_by_its_operator(
+def test_compare_operators_on_existing_key(
     machine: Machine, operand: dict[str, object], holding: tuple[int, ...]
 ) -> None:
-    """Bytes in byte order, revisions as numbers; without an operator: equal."""
+    """Values compare bytewise and revisions numerically. The default operator is equality."""
     operators = OPERATORS if "exists" not in operand else (UNSET, EQUAL, UNEQUAL)
-    found = [one for one in operators if matches(machine, [Compare(key=b"k", operator=one, **operand)])]
+    found = [op for op in operators if matches(machine, [Compare(key=b"k", operator=op, **operand)])]
     assert tuple(found) == holding
 
 
@@ -92,22 +91,22 @@ def test_comparison_of_a_present_key_holds_by_its_operator(
         ({"exists": False}, (UNSET, EQUAL)),
     ],
 )
-def test_comparison_of_an_absent_key_holds_by_its_operator(
+def test_compare_operators_on_missing_key(
     machine: Machine, key: bytes, operand: dict[str, object], holding: tuple[int, ...]
 ) -> None:
-    """Its revision is 0, a deletion's too; it has no value, so none is equal, greater or less, not even the empty one."""
+    """A missing or deleted key has revision 0 and no value, so it does not even equal the empty value."""
     operators = OPERATORS if "exists" not in operand else (UNSET, EQUAL, UNEQUAL)
     assert (
-        tuple(one for one in operators if matches(machine, [Compare(key=key, operator=one, **operand)]))
+        tuple(op for op in operators if matches(machine, [Compare(key=key, operator=op, **operand)]))
         == holding
     )
 
 
-def test_comparisons_hold_only_together(machine: Machine) -> None:
-    """None holds, too."""
+def test_all_compares_must_hold(machine: Machine) -> None:
+    """An empty list of compares holds."""
     holds = Compare(key=b"k", revision=2)
     fails = Compare(key=b"k", exists=False)
-    assert [matches(machine, of) for of in ([], [holds], [holds, fails], [fails])] == [
+    assert [matches(machine, compares) for compares in ([], [holds], [holds, fails], [fails])] == [
         True,
         True,
         False,
@@ -115,14 +114,21 @@ def test_comparisons_hold_only_together(machine: Machine) -> None:
     ]
 
 
-# ---- results --------------------------------------------------------------------------------------------------------
+# ---- results -------------------------------------------------------------------------------------------
 
 
-def test_results_of_operations_are_in_their_order(machine: Machine) -> None:
-    """Each by its kind; writes answer the revision that they will have, deletions whether the key was there."""
+def test_results_follow_operation_order(machine: Machine) -> None:
+    """A write returns its future revision, and a delete also reports whether the key existed."""
     operations = [put(b"k"), get(b"k"), delete(b"k"), delete(b"deleted"), get(b"deleted"), ranged(b"k")]
     results = results_of(machine, operations, 9)
-    assert [one.WhichOneof("result") for one in results] == ["put", "get", "delete", "delete", "get", "range"]
+    assert [item.WhichOneof("result") for item in results] == [
+        "put",
+        "get",
+        "delete",
+        "delete",
+        "get",
+        "range",
+    ]
     assert (results[0].put.revision, results[2].delete.revision) == (9, 9)
     found = results[1].get
     assert (found.found, found.value, found.revision, found.create_revision, found.version) == (
@@ -136,8 +142,8 @@ def test_results_of_operations_are_in_their_order(machine: Machine) -> None:
     assert [(item.key, item.value) for item in results[5].range.items] == [(b"k", b"m")]
 
 
-def test_range_in_a_transaction_is_one_page_of_its_prefix(machine: Machine) -> None:
-    """Live keys only, in order; the token of a page that is cut is the last key looked at."""
+def test_range_in_transaction_returns_one_page(machine: Machine) -> None:
+    """The page has live keys in order. A truncated page's token is the last key scanned."""
     for number in range(5):
         machine.put(b"r%d" % number)
     machine.delete(b"r0")
@@ -149,10 +155,9 @@ def test_range_in_a_transaction_is_one_page_of_its_prefix(machine: Machine) -> N
     assert (whole.range.count, whole.range.next_page_token) == (4, b"")
 
 
-def test_range_over_many_tombstones_ends_its_page_there(
+def test_range_stops_at_scan_limit_among_tombstones(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What one page looks at is bounded, however little it finds."""
     monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 2)
     for number in range(4):
         (machine.put if number == 3 else machine.delete)(b"r%d" % number)
@@ -160,10 +165,8 @@ def test_range_over_many_tombstones_ends_its_page_there(
     assert (result.range.count, result.range.next_page_token) == (0, b"r1")
 
 
-def test_results_larger_than_a_part_may_return_are_refused(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Together, over all operations."""
+def test_results_over_size_limit_are_rejected(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit applies to the sum over all operations."""
     machine.put(b"large", bytes(300))
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 700)
     assert len(results_of(machine, [get(b"large")] * 2, 0)) == 2
@@ -172,32 +175,32 @@ def test_results_larger_than_a_part_may_return_are_refused(
     assert refused.value.field == "then"
 
 
-# ---- locks ----------------------------------------------------------------------------------------------------------
+# ---- locks ---------------------------------------------------------------------------------------------
 
 
-def test_locks_of_a_part_are_those_of_both_branches() -> None:
-    """Writes exclusively, also those that are read; comparisons and gets shared; ranges by their prefix."""
+def test_part_locks_keys_of_both_branches() -> None:
+    """Written keys are locked exclusively even if also read. Compares, gets and ranges take shared locks."""
     exists = [Compare(key=key, exists=True) for key in (b"c", b"w")]
-    one = part(
+    txn_part = part(
         put(b"w"),
         get(b"g"),
         ranged(b"p"),
         compare=exists,
         otherwise=[delete(b"d"), get(b"w"), ranged(b"q\xff")],
     )
-    assert locks_of(one) == Locks(
+    assert locks_of(txn_part) == Locks(
         (b"w", b"d"), (b"c", b"g"), (Interval(b"p", b"q"), Interval(b"q\xff", b"r"))
     )
 
 
 @given(st.binary(max_size=3), st.binary(max_size=4))
-def test_prefix_as_an_interval_holds_the_keys_that_begin_with_it(prefix: bytes, key: bytes) -> None:
-    """Also where it ends in 0xff, or is nothing else."""
+def test_prefix_interval_contains_exactly_keys_with_prefix(prefix: bytes, key: bytes) -> None:
+    """This includes prefixes that end in 0xff or consist only of 0xff."""
     assert prefix_interval(prefix).holds(key) == key.startswith(prefix)
     assert prefix_interval(prefix).holds(prefix + key)
 
 
-# ---- fingerprints ---------------------------------------------------------------------------------------------------
+# ---- fingerprints --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -205,50 +208,50 @@ def test_prefix_as_an_interval_holds_the_keys_that_begin_with_it(prefix: bytes, 
     [(b"g", True), (b"c", True), (b"d", True), (b"p1", True), (b"p2", True), (b"w", False), (b"x", False)],
 )
 @pytest.mark.parametrize("kind", ["put", "delete", "eventual"])
-def test_fingerprint_changes_with_what_the_part_looks_at(key: bytes, changes: bool, kind: str) -> None:
-    """Whatever wrote it, also the same value, also a key that a range had not found; and with nothing else."""
+def test_fingerprint_changes_only_when_read_key_is_written(key: bytes, changes: bool, kind: str) -> None:
+    """Any kind of write counts, even one that keeps the value or adds a new key to a range."""
     machine = Machine()
     for old in (b"g", b"c", b"d", b"w", b"p1"):
         machine.put(old)
-    one = part(
+    txn_part = part(
         get(b"g"), ranged(b"p"), compare=[Compare(key=b"c", exists=True)], otherwise=[delete(b"d"), put(b"w")]
     )
-    before = fingerprint(machine, one)
+    before = fingerprint(machine, txn_part)
     if kind == "eventual":
         machine.sequence(eventual(1, key, b"v"))
     else:
         getattr(machine, kind)(key)
-    assert (fingerprint(machine, one) != before) is changes
+    assert (fingerprint(machine, txn_part) != before) is changes
 
 
-def test_fingerprint_while_a_transaction_is_prepared_changes_at_its_end() -> None:
-    """A vote changes no key; a replica that reloads finds the same."""
+def test_fingerprint_changes_at_commit_not_at_prepare() -> None:
+    """A reloaded replica computes the same fingerprint."""
     machine = Machine()
-    one = part(get(b"g"))
+    txn_part = part(get(b"g"))
     machine.put(b"g")
-    before = fingerprint(machine, one)
+    before = fingerprint(machine, txn_part)
     machine.prepare(txn(1), part(put(b"g")))
-    assert fingerprint(machine, one) == fingerprint(machine.reloaded(), one) == before
+    assert fingerprint(machine, txn_part) == fingerprint(machine.reloaded(), txn_part) == before
     machine.decide(txn(1))
-    assert fingerprint(machine, one) == fingerprint(machine.reloaded(), one) != before
+    assert fingerprint(machine, txn_part) == fingerprint(machine.reloaded(), txn_part) != before
 
 
 @pytest.mark.parametrize(
-    "one", [part(get(b"g")), part(ranged(b"g")), part(compare=[Compare(key=b"g", exists=False)])]
+    "txn_part", [part(get(b"g")), part(ranged(b"g")), part(compare=[Compare(key=b"g", exists=False)])]
 )
-def test_fingerprint_of_an_absent_key_changes_when_its_deletion_is_collected(one: Part) -> None:
-    """It may have been written and deleted between two looks, and nothing but the horizon tells."""
+def test_fingerprint_of_missing_key_changes_after_tombstone_gc(txn_part: Part) -> None:
+    """If the key was written and deleted between two reads, the GC threshold is the only evidence."""
     machine = Machine()
-    before = fingerprint(machine, one)
+    before = fingerprint(machine, txn_part)
     machine.put(b"g")
     machine.delete(b"g")
     machine.collect(machine.applied)
     assert machine.version(b"g") is None
-    assert fingerprint(machine, one) != before
+    assert fingerprint(machine, txn_part) != before
 
 
-def test_newest_of_a_reading_is_the_latest_place_that_it_looked_at() -> None:
-    """Of a transaction's write its end; of what is not remembered the collection that forgot it; of the unseen nothing."""
+def test_read_set_newest_is_highest_index_read() -> None:
+    """A transaction's write counts at its commit index, and a missing key at the GC threshold."""
     machine = Machine()
     machine.delete(b"gone")
     machine.prepare(txn(1), part(put(b"g")))
@@ -256,7 +259,7 @@ def test_newest_of_a_reading_is_the_latest_place_that_it_looked_at() -> None:
     machine.decide(txn(1))
     machine.put(b"unseen")
     machine.collect(1)
-    for one, newest in (
+    for txn_part, newest in (
         (part(), 0),
         (part(get(b"gone")), 1),
         (part(get(b"h")), 3),
@@ -265,11 +268,11 @@ def test_newest_of_a_reading_is_the_latest_place_that_it_looked_at() -> None:
         (part(ranged(b"x")), 1),
         (part(compare=[Compare(key=b"h", exists=True), Compare(key=b"g", exists=True)]), 4),
     ):
-        assert read(machine, one).newest == newest
+        assert read(machine, txn_part).newest == newest
 
 
-def test_ranges_of_a_part_that_look_at_too_many_rows_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One entry does so much over all its ranges: a page is cut where the rows end, a range without any is refused."""
+def test_scan_limit_is_shared_by_all_ranges_of_part(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The range that reaches the limit is truncated. A later range that needs more rows is rejected."""
     monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
     machine = Machine()
     for number in range(4):

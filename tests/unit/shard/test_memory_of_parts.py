@@ -1,4 +1,4 @@
-"""What outlives the message that it came in: in protobuf a part of a message keeps the memory of the whole."""
+"""Tests that keeping a protobuf submessage does not keep the memory of its parent message alive."""
 
 from __future__ import annotations
 
@@ -22,73 +22,75 @@ from kvnode.types import Origin
 MESSAGES = 100
 SIZE_BYTES = 1 << 20
 KEPT_SIZE_BYTES_MAX = MESSAGES * SIZE_BYTES // 4
-"""Of 100 MiB that came; what is kept of them has a few bytes each."""
+"""The allowed growth after receiving 100 MiB, of which only a few bytes per message are needed."""
 
 
 def resident_bytes() -> int:
-    """Of this process, once what is free has gone back to the system. (tracemalloc sees none of protobuf's memory.)"""
+    """Return the resident size of this process after releasing free memory to the OS.
+
+    tracemalloc cannot be used because it does not see protobuf's allocations.
+    """
     gc.collect()
     ctypes.CDLL(None).malloc_trim(0)
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-def held_writes() -> Callable[[int], None]:
-    """A replica that has room for one write of each batch, as when it is nearly full."""
-    holder = PendingWrites(0, Origin("1", 1), 0, 1.0)
+def pending_writes() -> Callable[[int], None]:
+    """Return a function that sends a batch to a replica with room for only its first, small write."""
+    pending = PendingWrites(0, Origin("1", 1), 0, 1.0)
 
-    def take(number: int) -> None:
+    def receive(number: int) -> None:
         batch = replication_pb2.EventualBatch(node="2", incarnation=1)
         batch.writes.add(node="2", incarnation=1, sequence=number, key=b"small")
         batch.writes.add(node="2", incarnation=1, sequence=number + 1, key=b"large", value=bytes(SIZE_BYTES))
-        holder.held_max = number
+        pending.held_max = number
         assert (
-            len(holder.on_batch(replication_pb2.EventualBatch.FromString(batch.SerializeToString()), 0, 0.0))
+            len(pending.on_batch(replication_pb2.EventualBatch.FromString(batch.SerializeToString()), 0, 0.0))
             == 1
         )
 
-    return take
+    return receive
 
 
-def waiting_writes() -> Callable[[int], None]:
-    """A transaction has locked one key of each entry."""
-    waiting = BlockedWrites()
+def blocked_writes() -> Callable[[int], None]:
+    """Return a function that blocks the small write of an entry that also has a large write."""
+    blocked = BlockedWrites()
 
-    def take(number: int) -> None:
+    def receive(number: int) -> None:
         entry = replication_pb2.Command()
         entry.sequence.writes.add(key=b"locked")
         entry.sequence.writes.add(key=b"free", value=bytes(SIZE_BYTES))
-        waiting.add(
+        blocked.add(
             write_of(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
         )
-        assert len(waiting) == number
+        assert len(blocked) == number
 
-    return take
+    return receive
 
 
 def members() -> Callable[[int], None]:
-    """Each exchange brings the latest word of one more member."""
+    """Return a function that gossips one new member record in a large exchange."""
     me = gossip_pb2.MemberRecord(name="me", address="h:1", incarnation=1)
     gossip = Gossip(me, [f"n{number}" for number in range(MESSAGES + 1)], GossipSettings(), random.Random(1))
 
-    def take(number: int) -> None:
+    def receive(number: int) -> None:
         exchange = gossip_pb2.ExchangeRequest()
         exchange.records.add(name=f"n{number}", address="h:1", incarnation=1, version=1)
         exchange.digests.add(name="x" * SIZE_BYTES)
         gossip.on_exchange(gossip_pb2.ExchangeRequest.FromString(exchange.SerializeToString()), 0.0)
         assert gossip.member(f"n{number}") is not None
 
-    return take
+    return receive
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("keeper", [held_writes, waiting_writes, members])
-def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(
-    keeper: Callable[[], Callable[[int], None]],
+@pytest.mark.parametrize("make_receiver", [pending_writes, blocked_writes, members])
+def test_retained_submessage_does_not_pin_parent_message(
+    make_receiver: Callable[[], Callable[[int], None]],
 ) -> None:
-    """100 messages of 1 MiB, of which a few bytes each stay."""
-    take = keeper()
-    take(1)
+    receive = make_receiver()
+    receive(1)
     before = resident_bytes()
     for number in range(2, MESSAGES + 1):
-        take(number)
+        receive(number)
     assert resident_bytes() - before < KEPT_SIZE_BYTES_MAX

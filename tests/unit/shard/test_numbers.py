@@ -1,4 +1,4 @@
-"""Numbers that keys hold: what is one, what is added, what bounds do, in transactions and eventually."""
+"""Tests of counters: parsing, bounds, and increments in transactions and as eventual writes."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ LESS = kv_pb2.COMPARE_OPERATOR_LESS
 
 
 def add(key: bytes = b"k", by: int | None = None, **bounds: int) -> Operation:
-    """An operation of a transaction."""
+    """Return an increment operation for a transaction."""
     return Operation(increment=kv_pb2.IncrementRequest(key=key, by=by, **bounds))  # type: ignore[arg-type]
 
 
-def adding(sequence: int, by: int, base: int = 99, key: bytes = b"k") -> replication_pb2.EventualWrite:
-    """An eventual increment."""
+def eventual_increment(
+    sequence: int, by: int, base: int = 99, key: bytes = b"k"
+) -> replication_pb2.EventualWrite:
+    """Return an eventual increment."""
     write = eventual(sequence, key, b"", base=base)
     write.increment = by
     return write
 
 
-def answer(outcome: object) -> kv_pb2.TxnResponse:
-    """Of a transaction inside the shard."""
+def response(outcome: object) -> kv_pb2.TxnResponse:
+    """Decode the response of a single-shard transaction."""
     assert isinstance(outcome, TxnResult), outcome
     return kv_pb2.TxnResponse.FromString(outcome.response)
 
@@ -47,47 +49,46 @@ def answer(outcome: object) -> kv_pb2.TxnResponse:
         ),
     ],
 )
-def test_number_is_what_a_person_reads_as_one(value: bytes, number: int | None) -> None:
-    """Decimal digits that fit into 64 bits, and nothing else that Python would take."""
+def test_parse_accepts_only_64_bit_decimal_integers(value: bytes, number: int | None) -> None:
+    """Other forms that Python's `int` accepts, such as "+1" and "1_0", are rejected."""
     assert parse(value) == number
 
 
 def test_increments_add_up_and_count_as_writes() -> None:
-    """From 0, where there was nothing, or nothing any more."""
+    """A missing or deleted key counts as 0."""
     machine = Machine()
-    sums = [answer(machine.transact(part(add(by=by)))).results[0].increment.value for by in (None, 5, -7)]
+    sums = [response(machine.transact(part(add(by=by)))).results[0].increment.value for by in (None, 5, -7)]
     assert (sums, machine.value(), machine.version(b"k").version) == ([1, 6, -1], b"-1", 3)
     machine.delete()
-    assert answer(machine.transact(part(add(by=3)))).results[0].increment.value == 3
+    assert response(machine.transact(part(add(by=3)))).results[0].increment.value == 3
 
 
-def test_bound_in_then_is_a_comparison() -> None:
-    """All of the transaction or nothing: nobody pays for what is sold out."""
+def test_violated_bound_in_then_branch_acts_as_failed_compare() -> None:
+    """No operation of the then branch takes effect, so an order for a sold-out item changes nothing."""
     machine = Machine()
     machine.put(b"stock", b"1")
     order = part(add(b"stock", -1, min=0), put(b"order", b"mine"), otherwise=[add(b"stock", -1, min=0)])
-    assert answer(machine.transact(order)).succeeded
-    sold_out = answer(
+    assert response(machine.transact(order)).succeeded
+    sold_out = response(
         machine.transact(
             part(add(b"stock", -1, min=0), delete(b"order"), otherwise=[add(b"stock", -1, min=0)])
         )
     )
     assert (sold_out.succeeded, machine.value(b"stock"), machine.value(b"order")) == (False, b"0", b"mine")
-    (held,) = sold_out.results
-    assert (held.increment.value, held.increment.out_of_bounds) == (0, True)
-    assert held.increment.revision == machine.version(b"stock").revision
+    (result,) = sold_out.results
+    assert (result.increment.value, result.increment.out_of_bounds) == (0, True)
+    assert result.increment.revision == machine.version(b"stock").revision
 
 
-def test_largest_number_is_a_bound() -> None:
-    """Nothing wraps around."""
+def test_increment_does_not_overflow() -> None:
     machine = Machine()
     machine.put(b"k", b"%d" % NUMBER_MAX)
-    assert not answer(machine.transact(part(add()))).succeeded
+    assert not response(machine.transact(part(add()))).succeeded
     assert machine.value() == b"%d" % NUMBER_MAX
 
 
-def test_something_else_than_a_number_is_refused_by_name() -> None:
-    """In an operation, in a comparison, and in a vote, which takes no locks then."""
+def test_non_numeric_value_is_rejected_with_key_in_error() -> None:
+    """This applies to increments, compares and prepares. The rejected prepare takes no locks."""
     machine = Machine()
     machine.put(b"name", b"Ada")
     compare = Compare(key=b"name", number=5)
@@ -101,8 +102,8 @@ def test_something_else_than_a_number_is_refused_by_name() -> None:
     assert not machine.transactions.locks
 
 
-def test_numbers_are_compared_by_what_they_stand_for() -> None:
-    """By bytes "10" is less than "5". An absent key's number is 0, as for an increment."""
+def test_number_compare_is_numeric() -> None:
+    """Bytewise, "10" would be less than "5". A missing key counts as 0, as it does for an increment."""
     machine = Machine()
     machine.put(b"stock", b"10")
     for key, operator, number, holds in (
@@ -114,47 +115,47 @@ def test_numbers_are_compared_by_what_they_stand_for() -> None:
         (b"absent", 0, 0, True),
     ):
         compare = Compare(key=key, operator=operator, number=number)  # type: ignore[arg-type]
-        assert answer(machine.transact(part(compare=[compare]))).succeeded is holds
+        assert response(machine.transact(part(compare=[compare]))).succeeded is holds
 
 
-def test_increment_over_shards_takes_effect_at_the_end() -> None:
-    """What the vote has promised; the key is locked meanwhile, for eventual increments too, which then come on top."""
+def test_cross_shard_increment_takes_effect_at_commit() -> None:
+    """The commit writes the sum from the vote. A blocked eventual increment is added afterwards."""
     machine = Machine()
     machine.put(b"k", b"1")
     vote = machine.prepare(txn(1), part(add(by=2)))
     assert vote.then[0].increment.value == 3  # type: ignore[attr-defined]
-    machine.sequence(adding(1, 10))
+    machine.sequence(eventual_increment(1, 10))
     assert machine.value() == b"1"
     machine.decide(txn(1))
     assert machine.value() == b"13"
 
 
 def test_eventual_increments_are_never_superseded() -> None:
-    """Whatever came in between that they had not seen: they count from what they find."""
+    """An eventual increment adds to the current value, even if its origin had not seen that value."""
     machine = Machine()
     machine.put(b"k", b"100")
-    machine.sequence(adding(1, 1, base=0))
-    machine.sequence(eventual(2, b"k", b"5", hlc=1 << 50), adding(3, 2, base=0))
+    machine.sequence(eventual_increment(1, 1, base=0))
+    machine.sequence(eventual(2, b"k", b"5", hlc=1 << 50), eventual_increment(3, 2, base=0))
     assert machine.value() == b"7"
     machine.delete()
-    machine.sequence(adding(4, 4, base=0))
+    machine.sequence(eventual_increment(4, 4, base=0))
     assert (machine.value(), machine.superseded) == (b"4", {})
 
 
-def test_older_eventual_put_that_comes_late_undoes_no_increment() -> None:
-    """An increment is a write like others for those that come behind it."""
+def test_late_older_eventual_put_does_not_undo_increment() -> None:
+    """For later conflict resolution, an increment counts as an ordinary write."""
     machine = Machine()
     machine.put(b"k", b"1")
-    machine.sequence(adding(1, 1))
+    machine.sequence(eventual_increment(1, 1))
     machine.sequence(eventual(1, b"k", b"old", hlc=1, base=1, node="z"))
     assert machine.value() == b"2"
 
 
 @pytest.mark.parametrize(("there", "by"), [(b"text", 1), (b"%d" % NUMBER_MAX, 1)])
-def test_eventual_increment_without_a_sum_is_reported(there: bytes, by: int) -> None:
-    """It was acknowledged: what became of it can be asked."""
+def test_failed_eventual_increment_is_recorded_as_superseded(there: bytes, by: int) -> None:
+    """The write was acknowledged, so the client must be able to look up its outcome."""
     machine = Machine()
     machine.put(b"k", there)
-    machine.sequence(adding(1, by))
+    machine.sequence(eventual_increment(1, by))
     (lost,) = machine.superseded.values()
     assert (machine.value(), lost.outcome.reason) == (there, NOT_A_NUMBER)

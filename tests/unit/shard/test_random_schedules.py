@@ -1,4 +1,4 @@
-"""Random schedules over three and five pure replicas; see `tests/unit/shard/random_schedule.py` for what is checked."""
+"""Runs random schedules on three and five pure replicas. `random_schedule.py` lists the invariants."""
 
 from __future__ import annotations
 
@@ -7,26 +7,24 @@ import pytest
 from tests.unit.shard.random_schedule import Schedule
 
 SEEDS_PER_TEST = 25
-KEPT_SEEDS = (54, 1720, 3415)
-"""Once failed: an entry acknowledged behind a snapshot's mark; a snapshot whose receiver died."""
+REGRESSION_SEEDS = (54, 1720, 3415)
+"""Seeds that found bugs: an acknowledged entry after a snapshot marker, and a crashed snapshot receiver."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
-def test_random_schedules_with_faults_keep_every_promise(first: int) -> None:
-    """Loss, duplication, reordering, slow disks, crashes. A failure prints the command that replays its seed."""
+def test_random_schedules_preserve_invariants(first: int) -> None:
     for seed in range(first, first + SEEDS_PER_TEST):
         run(seed)
 
 
-@pytest.mark.parametrize("seed", KEPT_SEEDS)
-def test_random_schedule_that_once_failed_keeps_every_promise(seed: int) -> None:
-    """Every seed that found a bug stays."""
+@pytest.mark.parametrize("seed", REGRESSION_SEEDS)
+def test_regression_seeds_preserve_invariants(seed: int) -> None:
     run(seed)
 
 
 def run(seed: int) -> None:
-    """One schedule, its seed in the failure."""
+    """Run one schedule. On failure, add the command that replays it to the error."""
     try:
         Schedule(seed).run(800)
     except BaseException as error:

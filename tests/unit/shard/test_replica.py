@@ -1,4 +1,4 @@
-"""One shard on one node: who waits for what, and what each gets."""
+"""Tests of `Replica`: outcomes of proposals, flushes, snapshots, staleness and tombstone GC."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ PutCommand = replication_pb2.PutCommand
 
 
 def put(key: bytes = b"k", value: bytes = b"v") -> replication_pb2.Command:
-    """A strong put."""
+    """Return a strong put command."""
     return Command(put=PutCommand(key=key, value=value))
 
 
-def led(nodes: int = 3, **options: int) -> PureCluster:
-    """A cluster whose node 1 leads, with everything settled."""
+def cluster_with_leader(nodes: int = 3, **options: int) -> PureCluster:
+    """Return an idle cluster in which node 1 is the leader."""
     cluster = PureCluster(nodes, **options)
     cluster.time = 10.0
     cluster.start_all()
@@ -33,9 +33,9 @@ def led(nodes: int = 3, **options: int) -> PureCluster:
     return cluster
 
 
-def test_write_is_answered_when_it_is_applied_and_not_before() -> None:
-    """Applied: committed, and on this node's disk."""
-    cluster = led()
+def test_write_is_acknowledged_only_after_apply() -> None:
+    """An entry is applied once it is both committed and durable on the local disk."""
+    cluster = cluster_with_leader()
     cluster.propose("1", put(), "w")
     for message in list(cluster.network):
         cluster.deliver(message)
@@ -48,25 +48,25 @@ def test_write_is_answered_when_it_is_applied_and_not_before() -> None:
     assert cluster.outcomes["w"] == WriteResult(2, False)
 
 
-def test_write_at_a_follower_is_refused_for_certain() -> None:
-    """It was not proposed; the router forwards."""
-    cluster = led()
+def test_follower_rejects_write_with_definite_error() -> None:
+    """The write was never proposed, so the router can safely forward it."""
+    cluster = cluster_with_leader()
     cluster.propose("2", put(), "w")
     assert isinstance(cluster.outcomes["w"], NoLeader)
     assert "the leader is 1" in cluster.outcomes["w"].message
 
 
-def test_write_during_a_handing_over_is_refused_for_certain() -> None:
-    """Section 3.10: the successor must catch up."""
-    cluster = led()
+def test_leader_rejects_write_during_leadership_transfer() -> None:
+    """The log must stop growing so that the target can catch up (Raft thesis, section 3.10)."""
+    cluster = cluster_with_leader()
     cluster.hand_over("1", "2")
     cluster.propose("1", put(), "w")
     assert isinstance(cluster.outcomes["w"], NoLeader)
 
 
-def test_write_whose_place_another_entry_took_certainly_failed() -> None:
-    """Log Matching: it can never be committed any more."""
-    cluster = led()
+def test_overwritten_proposal_fails_with_definite_error() -> None:
+    """By the Log Matching property, the entry can never commit."""
+    cluster = cluster_with_leader()
     cluster.propose("1", put(), "w")
     cluster.network.clear()
     cluster.durable("1")
@@ -83,9 +83,9 @@ def test_write_whose_place_another_entry_took_certainly_failed() -> None:
     assert isinstance(cluster.outcomes["w"], NoLeader)
 
 
-def test_write_of_a_deposed_leader_is_unknown_after_a_while() -> None:
-    """Nobody told it what became of the entry: it must not be called failed."""
-    cluster = led()
+def test_proposal_of_deposed_leader_times_out_with_unknown_outcome() -> None:
+    """The old leader never learns what happened to the entry, so it must not report a definite failure."""
+    cluster = cluster_with_leader()
     cluster.propose("1", put(), "w")
     cluster.network.clear()
     cluster.durable("1")
@@ -99,11 +99,14 @@ def test_write_of_a_deposed_leader_is_unknown_after_a_while() -> None:
     assert isinstance(cluster.outcomes["w"], OutcomeUnknown)
 
 
-def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(
+def test_proposal_whose_index_is_reused_by_reelected_leader_has_unknown_outcome(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Leading again, a node may get a write before it has looked at those of its earlier term. Their bytes wait no more."""
-    cluster = led()
+    """A re-elected leader may get a new write before it has failed the proposals of its earlier term.
+
+    The displaced proposal must no longer count toward the pending bytes.
+    """
+    cluster = cluster_with_leader()
     replica = cluster.nodes["1"].replica
     drain = cluster.drain
     for token in ("taken", "term start", "given away"):
@@ -133,14 +136,14 @@ def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(
     assert (cluster.outcomes["new"], replica.waiting.size_bytes) == (WriteResult(4, False), 0)
 
 
-def test_write_covered_by_a_snapshot_is_unknown() -> None:
-    """The snapshot holds the state, not who wrote it."""
-    cluster = led()
+def test_proposal_covered_by_snapshot_has_unknown_outcome() -> None:
+    """A snapshot contains the state but not the entries that produced it."""
+    cluster = cluster_with_leader()
     replica = cluster.nodes["1"].replica
     cluster.propose("1", put(), "w")
     cluster.network.clear()
     cluster.durable("1")
-    snapshot = led()
+    snapshot = cluster_with_leader()
     snapshot.propose("1", put(), "x")
     snapshot.settle()
     snapshot.flush("1")
@@ -153,18 +156,18 @@ def test_write_covered_by_a_snapshot_is_unknown() -> None:
     assert (replica.applied, type(cluster.outcomes["w"])) == (2, OutcomeUnknown)
 
 
-def test_eventual_write_of_a_session_is_stamped_above_what_the_session_saw() -> None:
-    """Its earlier write went to a node whose clock is ahead; last writer wins must not turn the two around."""
-    cluster = led()
+def test_eventual_write_timestamp_exceeds_session_timestamp() -> None:
+    """The session's earlier write went to a node with a fast clock. The later write must still win."""
+    cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
     ahead = replica.clock() + (300 << 16)
     replica.accept(b"k", b"later", ahead, "e", cluster.now("2"))
     assert [write.hlc for write in replica.holder.held_at_key(b"k")] == [ahead + 1]
 
 
-def test_eventual_write_is_answered_once_durable_and_stamped_above_what_it_shows() -> None:
-    """Its base is what this replica has applied; its clock is above the version and above held writes."""
-    cluster = led()
+def test_eventual_write_is_acknowledged_when_durable_and_ordered_after_visible_writes() -> None:
+    """Its base is the applied index, and its timestamp exceeds the key's version and pending writes."""
+    cluster = cluster_with_leader()
     cluster.nodes["1"].skew_ms = 400
     cluster.propose("1", put(), "w")
     cluster.settle()
@@ -182,9 +185,9 @@ def test_eventual_write_is_answered_once_durable_and_stamped_above_what_it_shows
     assert version.hlc < first.hlc < second.hlc
 
 
-def test_held_writes_survive_a_flush_and_a_restart_in_order() -> None:
-    """Ten and more: rows of the store come back in byte order, which is not the order of numbers."""
-    cluster = led()
+def test_pending_writes_keep_order_across_flush_and_restart() -> None:
+    """The test uses more than ten writes, because the store returns rows in byte order, not numeric order."""
+    cluster = cluster_with_leader()
     cluster.crash("1")
     for number in range(12):
         cluster.accept("2", b"k", b"%d" % number, number)
@@ -197,9 +200,9 @@ def test_held_writes_survive_a_flush_and_a_restart_in_order() -> None:
     assert holder.held(Origin("2", 1)) == 12
 
 
-def test_rows_of_a_flush_that_failed_are_deleted_by_the_next() -> None:
-    """What the store holds is what the last *successful* flush put there."""
-    cluster = led()
+def test_row_deletions_of_failed_flush_are_repeated_by_next_flush() -> None:
+    """The store contains the rows of the last successful flush."""
+    cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
     cluster.accept("2", b"k", b"v", "e")
     cluster.settle()
@@ -207,15 +210,15 @@ def test_rows_of_a_flush_that_failed_are_deleted_by_the_next() -> None:
     replica.on_flushed(1, 0)
     replica.holder.on_sequenced(replica.me, 1)
     assert replica.local_rows() == [(held[0], None)]
-    # (No `on_flushed`: there was no space.)
+    # The flush fails, for example on a full disk, so `on_flushed` is not called.
     assert replica.local_rows() == [(held[0], None)]
     replica.on_flushed(1, 0)
     assert replica.local_rows() == []
 
 
 def test_flushed_state_counts_as_committed_after_a_restart() -> None:
-    """The commit index of the hard state is only a hint."""
-    cluster = led()
+    """The commit index in the hard state is only a hint."""
+    cluster = cluster_with_leader()
     cluster.propose("1", put(), "w")
     cluster.settle()
     cluster.flush("1", cut=False)
@@ -225,14 +228,13 @@ def test_flushed_state_counts_as_committed_after_a_restart() -> None:
     assert (replica.applied, replica.raft.commit, replica.raft.log.offset) == (2, 2, 1)
 
 
-def test_session_waits_are_woken_by_a_snapshot() -> None:
-    """What changed is the applied index, whatever changed it."""
-    cluster = led()
+def test_snapshot_install_wakes_session_waiters() -> None:
+    cluster = cluster_with_leader()
     node = cluster.nodes["1"]
     node.replica.waits.for_change("waiting")
     cluster.drain(node)
     assert "waiting" not in cluster.outcomes
-    other = led()
+    other = cluster_with_leader()
     other.propose("1", put(), "w")
     other.settle()
     other.flush("1")
@@ -244,9 +246,9 @@ def test_session_waits_are_woken_by_a_snapshot() -> None:
     assert cluster.outcomes["waiting"] is None
 
 
-def test_log_is_cut_behind_the_flush_and_keeps_what_slow_followers_need() -> None:
-    """Invariant 14; the entries retained are only a saving of snapshots."""
-    cluster = led()
+def test_log_compaction_after_flush_retains_entries_for_slow_followers() -> None:
+    """This is invariant 14. The retained entries are only an optimization that avoids snapshots."""
+    cluster = cluster_with_leader()
     for number in range(6):
         cluster.propose("1", put(value=b"%d" % number), number)
     cluster.settle()
@@ -257,9 +259,9 @@ def test_log_is_cut_behind_the_flush_and_keeps_what_slow_followers_need() -> Non
     assert replica.raft.log.offset == 3
 
 
-def test_entries_during_an_installation_are_refused_without_a_place() -> None:
-    """The log must not move while a snapshot replaces the state."""
-    cluster = led()
+def test_append_is_rejected_during_snapshot_install() -> None:
+    """The log must not change while a snapshot replaces the state."""
+    cluster = cluster_with_leader()
     node = cluster.nodes["2"]
     node.replica.installing = True
     cluster.propose("1", put(), "w")
@@ -270,9 +272,9 @@ def test_entries_during_an_installation_are_refused_without_a_place() -> None:
     assert [m.body.out_of_space for m in cluster.network if m.source == "2"] == [True]
 
 
-def test_snapshot_that_the_log_continues_keeps_what_follows_over_a_restart() -> None:
-    """Entries behind it were acknowledged: a mark in the log would void them at the next start."""
-    cluster = led()
+def test_entries_after_matching_snapshot_survive_restart() -> None:
+    """These entries were acknowledged. A snapshot marker in the WAL would discard them on restart."""
+    cluster = cluster_with_leader()
     for number in range(3):
         cluster.propose("1", put(value=b"%d" % number), number)
     cluster.settle()
@@ -293,11 +295,11 @@ def test_snapshot_that_the_log_continues_keeps_what_follows_over_a_restart() -> 
     assert (replica.applied, replica.raft.log.last_index) == (4, 5)
 
 
-# ---- freshness ------------------------------------------------------------------------------------------------------
+# ---- staleness -------------------------------------------------------------------------------------------
 
 
-def test_heartbeat_of_a_leader_without_a_commit_of_its_term_bounds_nothing() -> None:
-    """It may lag behind what its predecessor acknowledged: its commit index is not "everything" yet."""
+def test_no_staleness_bound_until_leader_commits_in_its_term() -> None:
+    """Until then, the leader's commit index may be lower than what the previous leader acknowledged."""
     cluster = PureCluster(3)
     cluster.time = 10.0
     cluster.start_all()
@@ -319,9 +321,12 @@ def test_heartbeat_of_a_leader_without_a_commit_of_its_term_bounds_nothing() -> 
     assert follower.staleness(10.0) is None
 
 
-def test_follower_is_as_stale_as_the_leaders_last_quorum() -> None:
-    """From the sending of the heartbeat, by its own clock, and the quorum's age; once it has applied that commit index."""
-    cluster = led()
+def test_follower_staleness_counts_from_leaders_last_quorum() -> None:
+    """Staleness is the time since the heartbeat was sent, by the follower's clock, plus the quorum age.
+
+    A heartbeat counts only after the follower has applied its commit index.
+    """
+    cluster = cluster_with_leader()
     replica = cluster.nodes["2"].replica
     lead = failure_detection_pb2.ShardLead(term=1, commit=1, match=1, quorum_age_ms=50)
     assert replica.on_lead("1", lead, 19.9, 20.0)
@@ -335,9 +340,9 @@ def test_follower_is_as_stale_as_the_leaders_last_quorum() -> None:
     assert abs(later_staleness - 0.75) < 1e-9
 
 
-def test_leader_whose_disk_is_behind_is_as_stale_as_its_rows() -> None:
-    """Others may have applied, and shown, what a majority without this disk has committed."""
-    cluster = led()
+def test_leader_with_slow_disk_reports_staleness_of_applied_state() -> None:
+    """A majority without the leader's disk can commit an entry, and followers may already serve it."""
+    cluster = cluster_with_leader()
     replica = cluster.nodes["1"].replica
     began = cluster.now("1")
     cluster.propose("1", put(), "w")
@@ -357,9 +362,9 @@ def test_leader_whose_disk_is_behind_is_as_stale_as_its_rows() -> None:
     assert replica.staleness(cluster.now("1")) == 0.0
 
 
-def test_leader_that_has_not_applied_its_predecessors_entries_bounds_nothing() -> None:
-    """Committed in its term is not applied: what the old leader acknowledged may still be missing from its rows."""
-    cluster = led()
+def test_no_staleness_bound_until_leader_applies_earlier_terms() -> None:
+    """Until the entries are applied, the leader's state may lack writes that the old leader acknowledged."""
+    cluster = cluster_with_leader()
     replica = cluster.nodes["1"].replica
     assert replica.staleness(cluster.now("1")) is not None
     replica.raft.term_start_index = 5
@@ -368,12 +373,12 @@ def test_leader_that_has_not_applied_its_predecessors_entries_bounds_nothing() -
     assert not replica.caught_up or replica.freshness.at is not None
 
 
-# ---- tombstones -----------------------------------------------------------------------------------------------------
+# ---- tombstones ------------------------------------------------------------------------------------------
 
 
-def test_tombstones_go_when_every_live_replica_is_past_them() -> None:
-    """A waiting eventual write's base holds them back, wherever it waits."""
-    cluster = led()
+def test_tombstone_gc_waits_for_all_live_replicas() -> None:
+    """A pending eventual write on any live replica blocks GC above its base index."""
+    cluster = cluster_with_leader()
     cluster.propose("1", Command(delete=replication_pb2.DeleteCommand(key=b"k")), "d")
     cluster.accept("3", b"k", b"v", "e")
     cluster.settle()

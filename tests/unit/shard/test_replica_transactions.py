@@ -1,4 +1,4 @@
-"""One shard on one node, with transactions: whose waits end when, and what waiting eventual writes keep from happening."""
+"""Tests of `Replica` with prepared transactions: lock waiters and blocked eventual writes."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ ONE = txn(1)
 
 @pytest.fixture
 def cluster() -> PureCluster:
-    """Node 1 leads; transaction one has locked "k" for reading."""
-    made = PureCluster(3)
-    made.time = 10.0
-    made.start_all()
-    made.campaign("1")
-    made.settle()
-    made.beat("1")
-    made.settle()
+    """Return a cluster led by node 1, in which transaction ONE holds a shared lock on "k"."""
+    cluster = PureCluster(3)
+    cluster.time = 10.0
+    cluster.start_all()
+    cluster.campaign("1")
+    cluster.settle()
+    cluster.beat("1")
+    cluster.settle()
     prepare = replication_pb2.PrepareCommand(
         transaction=named(ONE), anchor=0, participants=[0, 1], part=part(get())
     )
-    made.propose("1", Command(prepare=prepare), "vote")
-    settle(made)
-    assert isinstance(made.outcomes["vote"], Vote)
-    return made
+    cluster.propose("1", Command(prepare=prepare), "vote")
+    settle(cluster)
+    assert isinstance(cluster.outcomes["vote"], Vote)
+    return cluster
 
 
 def settle(cluster: PureCluster) -> None:
-    """Everything arrives everywhere, the commit index too."""
+    """Deliver all messages and eventual writes, and propagate the commit index."""
     cluster.settle()
     for name in cluster.names:
         cluster.spread(name)
@@ -47,36 +47,36 @@ def settle(cluster: PureCluster) -> None:
     cluster.settle()
 
 
-def end(cluster: PureCluster, commit: bool = True) -> None:
-    """The transaction ends."""
+def resolve(cluster: PureCluster, commit: bool = True) -> None:
+    """Commit or abort transaction ONE."""
     decide = replication_pb2.DecideCommand(transaction=named(ONE), commit=commit, succeeded=True)
     cluster.propose("1", Command(decide=decide), "end")
     settle(cluster)
     assert isinstance(cluster.outcomes["end"], Decision)
 
 
-def test_waits_for_an_end_are_over_when_it_is_applied_here(cluster: PureCluster) -> None:
-    """On the leader and on the followers; other entries wake nobody."""
+def test_lock_waiters_wake_when_resolution_is_applied(cluster: PureCluster) -> None:
+    """Waiters wake on the leader and on the followers. Other entries do not wake them."""
     for name in cluster.names:
         cluster.nodes[name].replica.waits.for_end(f"waiting {name}")
     cluster.propose("1", Command(put=replication_pb2.PutCommand(key=b"other")), "w")
     settle(cluster)
     assert not [token for token in cluster.outcomes if str(token).startswith("waiting")]
-    end(cluster)
+    resolve(cluster)
     assert sorted(token for token in cluster.outcomes if str(token).startswith("waiting")) == [
         f"waiting {name}" for name in cluster.names
     ]
 
 
-def test_waits_for_an_end_are_over_with_a_snapshot_that_has_it(cluster: PureCluster) -> None:
-    """The state was replaced, and with it the locks: whoever waits must look again, or waits for nothing."""
+def test_lock_waiters_wake_when_snapshot_contains_resolution(cluster: PureCluster) -> None:
+    """A snapshot replaces the lock table, so waiters must check again or they would never wake."""
     follower = cluster.nodes["3"]
     follower.replica.waits.for_end("waiting")
     cluster.drain(follower)
     assert follower.replica.machine.transactions.locks.is_locked(b"k")
     decide = replication_pb2.DecideCommand(transaction=named(ONE), commit=True, succeeded=True)
     cluster.propose("1", Command(decide=decide), "end")
-    for message in [one for one in cluster.network if one.to == "3"]:
+    for message in [sent for sent in cluster.network if sent.to == "3"]:
         cluster.drop(message)
     cluster.settle()
     cluster.flush("1")
@@ -89,8 +89,8 @@ def test_waits_for_an_end_are_over_with_a_snapshot_that_has_it(cluster: PureClus
     assert "waiting" in cluster.outcomes
 
 
-def test_eventual_write_of_a_locked_key_waits_on_every_replica(cluster: PureCluster) -> None:
-    """It is held no more: the log has it; after a restart it waits still."""
+def test_eventual_write_to_locked_key_is_blocked_on_every_replica(cluster: PureCluster) -> None:
+    """The write is in the log, so it is no longer pending. It stays blocked across a restart."""
     cluster.accept("2", b"k", b"e", "e")
     settle(cluster)
     for name in cluster.names:
@@ -101,15 +101,15 @@ def test_eventual_write_of_a_locked_key_waits_on_every_replica(cluster: PureClus
     cluster.start("3")
     assert cluster.nodes["3"].replica.machine.waiting.has(Origin("2", 1), 1)
     settle(cluster)
-    end(cluster)
+    resolve(cluster)
     for name in cluster.names:
         version = cluster.nodes[name].replica.machine.version(b"k")
         assert version is not None
         assert (version.value, version.node) == (b"e", "2")
 
 
-def test_tombstones_that_a_waiting_write_has_not_seen_are_not_collected(cluster: PureCluster) -> None:
-    """Its base is below them: with the tombstone gone it would be judged by the horizon."""
+def test_gc_keeps_tombstones_above_base_of_blocked_write(cluster: PureCluster) -> None:
+    """Otherwise the GC threshold would supersede the blocked write."""
     cluster.accept("2", b"k", b"e", "e")
     settle(cluster)
     cluster.propose("1", Command(delete=replication_pb2.DeleteCommand(key=b"gone")), "d")
@@ -119,16 +119,16 @@ def test_tombstones_that_a_waiting_write_has_not_seen_are_not_collected(cluster:
         leader.maybe_collect(cluster.names, cluster.now("1"))
         settle(cluster)
     assert leader.machine.tombstones == 1
-    end(cluster)
+    resolve(cluster)
     leader.maybe_collect(cluster.names, cluster.now("1"))
     settle(cluster)
     assert leader.machine.tombstones == 0
 
 
-def test_leader_with_too_many_waiting_writes_sequences_none(
+def test_leader_stops_sequencing_at_blocked_write_count_limit(
     cluster: PureCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They stay held, where their number is bounded, too; when the transaction has ended they go on."""
+    """Further writes stay pending, which has its own limit, until the transaction is resolved."""
     monkeypatch.setattr(limits, "TRANSACTION_WAITING_EVENTUAL_MAX", 1)
     cluster.accept("1", b"k", b"1", "e1")
     settle(cluster)
@@ -136,15 +136,15 @@ def test_leader_with_too_many_waiting_writes_sequences_none(
     settle(cluster)
     replica = cluster.nodes["1"].replica
     assert (len(replica.machine.waiting), replica.holder.size) == (1, 1)
-    end(cluster)
+    resolve(cluster)
     assert (len(replica.machine.waiting), replica.holder.size) == (0, 0)
     version = replica.machine.version(b"k")
     assert version is not None
     assert version.value == b"2"
 
 
-def test_eventual_write_after_a_waiting_one_was_shown_is_stamped_above_it(cluster: PureCluster) -> None:
-    """The waiting one is shown as tentative: who read it here and then writes must not lose against it, whatever the clocks."""
+def test_eventual_write_timestamp_exceeds_visible_blocked_write(cluster: PureCluster) -> None:
+    """A blocked write is visible as tentative. A client that reads it and then writes must win over it."""
     cluster.nodes["2"].skew_ms = 400
     cluster.accept("2", b"k", b"shown", "e2")
     settle(cluster)
@@ -153,16 +153,16 @@ def test_eventual_write_after_a_waiting_one_was_shown_is_stamped_above_it(cluste
     cluster.accept("1", b"k", b"later", "e1")
     settle(cluster)
     assert cluster.outcomes["e1"].hlc > cluster.outcomes["e2"].hlc
-    end(cluster)
+    resolve(cluster)
     version = replica.machine.version(b"k")
     assert version is not None
     assert version.value == b"later"
 
 
-def test_leader_with_too_large_waiting_writes_sequences_none(
+def test_leader_stops_sequencing_at_blocked_write_size_limit(
     cluster: PureCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their bytes are in every replica's memory."""
+    """Every replica keeps blocked writes in memory."""
     monkeypatch.setattr(limits, "TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX", 100)
     cluster.accept("1", b"k", bytes(99), "e1")
     settle(cluster)
@@ -170,5 +170,5 @@ def test_leader_with_too_large_waiting_writes_sequences_none(
     settle(cluster)
     replica = cluster.nodes["1"].replica
     assert (replica.machine.waiting.size_bytes, replica.holder.size) == (100, 1)
-    end(cluster)
+    resolve(cluster)
     assert (replica.machine.waiting.size_bytes, replica.holder.size) == (0, 0)

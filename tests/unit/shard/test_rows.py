@@ -1,4 +1,4 @@
-"""Damaged rows are Corrupt, whatever it is that cannot be read."""
+"""Tests that rows which cannot be decoded raise `Corrupt`."""
 
 from __future__ import annotations
 
@@ -25,36 +25,35 @@ from kvnode.storage.memtable import Table
         (b"w1", b""),
     ],
 )
-def test_state_with_a_row_that_cannot_be_read_is_corrupt(key: bytes, row: bytes) -> None:
-    """The error is the documented one, and says what to do."""
+def test_undecodable_row_raises_corrupt_with_restore_hint(key: bytes, row: bytes) -> None:
     store = MemoryStore()
     store.commit({0: [(key, row)]})
     with pytest.raises(Corrupt, match="restore"):
         StateMachine(Table(0, store))
 
 
-def test_position_that_cannot_be_read_is_corrupt() -> None:
-    """A snapshot's sender and a node's start look at it alone."""
+def test_undecodable_position_raises_corrupt() -> None:
+    """Snapshot senders and node startup decode the position row without loading the state machine."""
     with pytest.raises(Corrupt):
         StateMachine.position(b"\0" * 8)
 
 
-def test_version_with_a_damaged_origin_or_flags_is_corrupt() -> None:
-    """A name that is not text; flags that no release sets; a deletion with a value."""
+def test_version_with_invalid_origin_or_flags_raises_corrupt() -> None:
+    """The cases are a node name that is not UTF-8, unknown flags, and a tombstone with a value."""
     row = encode_version(1, 1, 1, 1, 1, "n1", 1, b"v")
-    for damaged in (row.replace(b"n1", b"\xff\xff"), b"\x02" + row[1:], b"\x01" + row[1:]):
+    for corrupt in (row.replace(b"n1", b"\xff\xff"), b"\x02" + row[1:], b"\x01" + row[1:]):
         with pytest.raises(Corrupt):
-            decode_version(damaged)
+            decode_version(corrupt)
 
 
-def test_snapshot_without_its_position_is_refused() -> None:
-    """It replaced the rows before, and halted the node afterwards."""
+def test_snapshot_without_position_is_rejected() -> None:
+    """Regression test: such a snapshot used to replace the rows and then halt the node."""
     with pytest.raises(Corrupt, match="incomplete"):
         list(checked([], Position(1, 1)))
 
 
-def test_snapshot_with_rows_of_this_replica_alone_is_refused() -> None:
-    """Eventual writes that wait are each replica's own."""
+def test_snapshot_with_replica_local_rows_is_rejected() -> None:
+    """Rows of pending eventual writes belong to one replica and are never part of a snapshot."""
     with pytest.raises(Corrupt, match="of an unknown kind"):
         list(checked([(b"l1", b"")], Position(1, 1)))
     assert META == b"m"

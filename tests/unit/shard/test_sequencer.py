@@ -1,4 +1,4 @@
-"""Eventual writes on their way into the log: gathered for a moment, and only a few entries at once."""
+"""Tests of `Sequencer`, which batches eventual writes into log entries and limits those in flight."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ from kvnode.shard.sequencer import Sequencer
 GATHER_FOR = 0.01
 
 
-class Nothing(list[Any]):
-    """No write waits for a transaction."""
+class NoBlockedWrites(list[Any]):
+    """An empty stand-in for `BlockedWrites`."""
 
     size_bytes = 0
 
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize(("writes", "size", "entries"), [(256, 1, 4), (1, 1 << 20, 4), (1, 1, 3 * 256 + 1)])
-def test_only_a_few_entries_worth_are_under_way_at_once(writes: int, size: int, entries: int) -> None:
-    """The next one follows when one of them has taken effect."""
+def test_sequencer_limits_entries_in_flight(writes: int, size: int, entries: int) -> None:
+    """At the limit, the next entry is proposed only after an earlier one is applied."""
     holder: Any = SimpleNamespace(
         size=1,
         wants_places=True,
         on_become_leader=lambda: None,
         next_to_sequence=lambda *bounds: [write_of(EventualWrite(value=bytes(size)))] * writes,
     )
-    machine: Any = SimpleNamespace(waiting=Nothing(), sequenced=Watermarks())
+    machine: Any = SimpleNamespace(waiting=NoBlockedWrites(), sequenced=Watermarks())
     sequencer = Sequencer(holder, machine, GATHER_FOR)
     assert not sequencer.next(0.0)
     sequencer.start()

@@ -1,4 +1,4 @@
-"""What a committed command does."""
+"""Tests of how `StateMachine` applies committed commands."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ B = Origin("b", 1)
 SKEW = limits.CLOCK_SKEW_MS_MAX << 16
 
 
-def test_put_of_a_key_counts_versions_from_its_creation() -> None:
-    """Revision is the log index; a deletion ends a life of the key."""
+def test_put_counts_versions_since_key_creation() -> None:
+    """The revision is the log index. A delete resets the version count and the create revision."""
     machine = Machine()
     assert machine.put() == WriteResult(1, False)
     assert machine.put() == WriteResult(2, True)
@@ -36,8 +36,8 @@ def test_put_of_a_key_counts_versions_from_its_creation() -> None:
     assert (version.create_revision, version.version, machine.keys) == (4, 1, 1)
 
 
-def test_delete_of_an_absent_key_succeeds_and_is_remembered() -> None:
-    """An eventual write that has not seen it must not undo it."""
+def test_delete_of_missing_key_leaves_tombstone() -> None:
+    """An eventual write that has not seen the delete must not undo it."""
     machine = Machine()
     assert machine.delete() == WriteResult(1, False)
     machine.sequence(eventual(1, base=0))
@@ -57,7 +57,7 @@ def test_delete_of_an_absent_key_succeeds_and_is_remembered() -> None:
 def test_compare_and_set_succeeds_only_at_the_expected_revision(
     before: str, if_revision: int, succeeds: bool, actual: int
 ) -> None:
-    """0 means absent, deleted too; a failure says what is there and changes nothing."""
+    """Revision 0 matches a missing or deleted key. A failure reports the actual revision."""
     machine = Machine()
     if before != "none":
         machine.put()
@@ -74,16 +74,15 @@ def test_compare_and_set_succeeds_only_at_the_expected_revision(
         assert machine.version(b"k") == old
 
 
-def test_delete_compared_at_another_revision_fails() -> None:
-    """As for a put."""
+def test_conditional_delete_fails_at_other_revision() -> None:
     machine = Machine()
     machine.put()
     assert isinstance(machine.delete(if_revision=7), CompareFailed)
     assert isinstance(machine.delete(if_revision=1), WriteResult)
 
 
-def test_strong_write_is_above_what_it_replaces() -> None:
-    """Whatever the clocks said (docs/protocols/eventual.md)."""
+def test_strong_write_timestamp_exceeds_replaced_version() -> None:
+    """This holds even if the leader's clock lags (docs/protocols/eventual.md)."""
     machine = Machine()
     machine.sequence(eventual(1, hlc=NOW + SKEW))
     machine.put(hlc=NOW)
@@ -93,22 +92,21 @@ def test_strong_write_is_above_what_it_replaces() -> None:
 
 
 def test_entry_applied_out_of_order_halts() -> None:
-    """Entries apply one after the other."""
     with pytest.raises(InvariantViolated):
         Machine().apply(Entry(2, 1, 1, Command(hlc=1).SerializeToString()))
 
 
-def test_entry_of_an_unknown_operation_halts() -> None:
-    """A command of a later release must not be skipped in silence: replicas would differ."""
+def test_entry_with_unknown_operation_halts() -> None:
+    """Skipping a command from a later release would make the replicas diverge."""
     with pytest.raises(InvariantViolated):
         Machine().apply(Entry(1, 1, 1, Command(hlc=1).SerializeToString()))
 
 
-# ---- eventual writes ------------------------------------------------------------------------------------------------
+# ---- eventual writes -------------------------------------------------------------------------------------
 
 
-def test_eventual_write_sequenced_takes_effect_once() -> None:
-    """Exactly once by the watermark: a second place for the same write has no effect."""
+def test_eventual_write_sequenced_twice_takes_effect_once() -> None:
+    """The origin's watermark identifies the duplicate."""
     machine = Machine()
     machine.sequence(eventual(1))
     assert machine.sequence(eventual(1, value=b"again")) == Sequenced({B: 1})
@@ -118,14 +116,14 @@ def test_eventual_write_sequenced_takes_effect_once() -> None:
     assert machine.place_of(B, 1) == (1, b"k")
 
 
-def test_eventual_write_out_of_its_origins_order_halts() -> None:
-    """The leader sequences without gaps; a gap would lose what lies in it."""
+def test_gap_in_origin_sequence_halts() -> None:
+    """The leader sequences an origin's writes without gaps. Accepting a gap would lose writes."""
     with pytest.raises(InvariantViolated):
         Machine().sequence(eventual(2))
 
 
-def test_eventual_write_superseded_by_a_strong_one_is_remembered() -> None:
-    """It never undoes a strong write that it had not seen, and it is not lost in silence."""
+def test_eventual_write_superseded_by_strong_write_is_recorded() -> None:
+    """An eventual write never undoes a strong write that it has not seen, and is never dropped silently."""
     machine = Machine()
     machine.put()
     machine.sequence(eventual(1, base=0, hlc=NOW + 5))
@@ -139,20 +137,20 @@ def test_eventual_write_superseded_by_a_strong_one_is_remembered() -> None:
     assert (machine.superseded_total, machine.sequenced[B]) == (1, 1)
 
 
-def test_eventual_writes_of_two_origins_end_alike_in_any_order() -> None:
-    """Last writer wins by (clock, origin)."""
+def test_eventual_writes_of_two_origins_converge_in_any_order() -> None:
+    """The last writer wins, ordered by timestamp and then by origin."""
     writes = [eventual(1, node="a", value=b"a", base=0), eventual(1, node="b", value=b"b", base=0)]
     results = []
     for order in (writes, writes[::-1]):
         machine = Machine()
-        for one in order:
-            machine.sequence(one)
+        for write in order:
+            machine.sequence(write)
         results.append(machine.value())
     assert results == [b"b", b"b"]
 
 
-def test_eventual_write_far_ahead_counts_as_the_leaders_time_and_the_skew() -> None:
-    """One broken clock must not win for ever."""
+def test_eventual_write_timestamp_is_clamped_to_leader_time_plus_skew() -> None:
+    """Otherwise a node with a broken clock would win every future conflict."""
     machine = Machine()
     machine.sequence(eventual(1, hlc=NOW * 2))
     version = machine.version(b"k")
@@ -160,8 +158,8 @@ def test_eventual_write_far_ahead_counts_as_the_leaders_time_and_the_skew() -> N
     assert version.hlc == NOW + SKEW
 
 
-def test_eventual_write_that_saw_what_it_replaces_is_above_it() -> None:
-    """Also when it is cut to a leader's clock that is behind the one before: who reads and then writes does not lose."""
+def test_eventual_write_wins_over_version_it_has_seen() -> None:
+    """This holds even if its timestamp is clamped by a leader whose clock lags the previous leader's."""
     machine = Machine()
     machine.put(hlc=NOW + 10 * SKEW)
     machine.sequence(eventual(1, value=b"seen", hlc=NOW + 10 * SKEW + 1, base=1), hlc=NOW)
@@ -172,7 +170,7 @@ def test_eventual_write_that_saw_what_it_replaces_is_above_it() -> None:
 
 
 def test_eventual_deletion_leaves_a_tombstone() -> None:
-    """An older write that comes later finds it."""
+    """The tombstone supersedes an older write that is sequenced later."""
     machine = Machine()
     machine.put()
     machine.sequence(eventual(1, value=None, base=1, hlc=NOW + 9))
@@ -180,11 +178,11 @@ def test_eventual_deletion_leaves_a_tombstone() -> None:
     assert (machine.value(), machine.tombstones, machine.superseded_total) == (None, 1, 1)
 
 
-# ---- collection -----------------------------------------------------------------------------------------------------
+# ---- garbage collection ----------------------------------------------------------------------------------
 
 
-def test_collected_tombstone_is_forgotten_behind_the_horizon() -> None:
-    """A write that had not seen the deletion is superseded by the horizon; one that had is not."""
+def test_gc_threshold_replaces_collected_tombstone() -> None:
+    """The threshold supersedes a write that had not seen the delete, but not a write that had."""
     machine = Machine()
     machine.put()
     machine.delete()
@@ -201,8 +199,7 @@ def test_collected_tombstone_is_forgotten_behind_the_horizon() -> None:
     assert (version.value, version.strong_index) == (b"e", 2)
 
 
-def test_collection_spares_keys_written_since() -> None:
-    """Only the tombstone's own row goes."""
+def test_gc_keeps_key_rewritten_after_delete() -> None:
     machine = Machine()
     machine.delete()
     machine.put(value=b"back")
@@ -210,8 +207,7 @@ def test_collection_spares_keys_written_since() -> None:
     assert (machine.value(), machine.tombstones) == (b"back", 0)
 
 
-def test_collection_up_to_an_older_horizon_changes_nothing() -> None:
-    """The horizon never goes back, and later tombstones stay."""
+def test_gc_threshold_never_decreases() -> None:
     machine = Machine()
     machine.delete(b"a")
     machine.delete(b"b")
@@ -221,8 +217,7 @@ def test_collection_up_to_an_older_horizon_changes_nothing() -> None:
     assert (machine.horizon, machine.tombstones) == (1, 1)
 
 
-def test_oldest_tombstones_counted_give_a_horizon_within_bounds() -> None:
-    """At most so many, none above what everybody is past."""
+def test_oldest_tombstones_respects_count_and_index_limits() -> None:
     machine = Machine()
     for key in (b"a", b"b", b"c"):
         machine.delete(key)
@@ -231,11 +226,11 @@ def test_oldest_tombstones_counted_give_a_horizon_within_bounds() -> None:
     assert machine.oldest_tombstones(9, 0) == 0
 
 
-# ---- rings, hashes, reloading ---------------------------------------------------------------------------------------
+# ---- ring buffers, state hash and reloading --------------------------------------------------------------
 
 
-def test_superseded_ring_over_its_bound_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Memory and table keep the same ones."""
+def test_full_superseded_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The in-memory ring and the stored rows keep the same records."""
     monkeypatch.setattr(limits, "SUPERSEDED_KEPT_PER_SHARD", 3)
     machine = Machine()
     machine.put()
@@ -247,8 +242,8 @@ def test_superseded_ring_over_its_bound_forgets_the_oldest(monkeypatch: pytest.M
     assert other.superseded_total == 5
 
 
-def test_placed_ring_over_its_bound_forgets_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Older ones answer SETTLED."""
+def test_full_recent_eventual_ring_evicts_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The status of an evicted write is reported as SETTLED."""
     monkeypatch.setattr(limits, "PLACED_KEPT_PER_SHARD", 2)
     machine = Machine()
     for sequence in range(1, 5):
@@ -278,7 +273,7 @@ COMMANDS = st.lists(
 
 
 def play(machine: Machine, commands: list[tuple[object, ...]], first: int = 0) -> None:
-    """Applies commands; eventual ones are numbered by their place in the list."""
+    """Apply the commands from position `first` on. Eventual writes are numbered in list order."""
     sequence = sum(1 for command in commands[:first] if command[0] == "eventual")
     for what, *rest in commands[first:]:
         if what == "put":
@@ -294,10 +289,8 @@ def play(machine: Machine, commands: list[tuple[object, ...]], first: int = 0) -
 
 
 @given(COMMANDS, st.integers(0, 30))
-def test_same_entries_applied_give_the_same_rows_and_hash(
-    commands: list[tuple[object, ...]], cut: int
-) -> None:
-    """Invariant 13, also over a reload at any moment: a restart, or a snapshot on another node."""
+def test_same_entries_give_same_rows_and_hash(commands: list[tuple[object, ...]], cut: int) -> None:
+    """This is invariant 13. It must also hold across a reload, as after a restart or a snapshot."""
     straight = Machine()
     play(straight, commands)
     begun = Machine()
@@ -311,8 +304,7 @@ def test_same_entries_applied_give_the_same_rows_and_hash(
     assert straight.keys == sum(version.value is not None for _, version in straight.scan(b"", None))
 
 
-def test_different_entries_applied_give_different_hashes() -> None:
-    """The hash sees values, keys and order."""
+def test_different_entries_give_different_hashes() -> None:
     hashes = []
     for commands in (
         [("put", b"a", b"1")],
@@ -327,8 +319,8 @@ def test_different_entries_applied_give_different_hashes() -> None:
     assert len(dict.fromkeys(hashes)) == len(hashes)
 
 
-def test_position_of_a_flushed_row_is_what_was_applied() -> None:
-    """What recovery compares the log with."""
+def test_flushed_position_is_last_applied_entry() -> None:
+    """Recovery compares the WAL with this position."""
     machine = Machine()
     assert StateMachine.position(None) == (0, 0)
     machine.put()
@@ -343,8 +335,8 @@ def test_position_of_a_flushed_row_is_what_was_applied() -> None:
     st.integers(1),
     st.integers(1),
 )
-def test_operation_id_parsed_is_itself(shard: int, node: str, incarnation: int, sequence: int) -> None:
-    """Dots in a node's name do no harm."""
+def test_operation_id_round_trips(shard: int, node: str, incarnation: int, sequence: int) -> None:
+    """Node names may contain dots, which also separate the fields of the id."""
     assert parse_operation_id(operation_id(shard, Origin(node, incarnation), sequence)) == (
         shard,
         (node, incarnation),
@@ -353,7 +345,6 @@ def test_operation_id_parsed_is_itself(shard: int, node: str, incarnation: int, 
 
 
 @pytest.mark.parametrize("text", ["", "1", "1.n", "1.n.2", "x.n.1.2", "1.n.x.2", "1.n.1.x"])
-def test_operation_id_malformed_is_refused(text: str) -> None:
-    """Anything else is a ValueError."""
+def test_malformed_operation_id_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError):
         parse_operation_id(text)

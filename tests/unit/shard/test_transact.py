@@ -1,4 +1,4 @@
-"""A transaction inside one shard: one entry."""
+"""Tests of single-shard transactions, which are applied as one log entry."""
 
 from __future__ import annotations
 
@@ -13,51 +13,54 @@ from tests.support.state_machine import NOW, Compare, Machine, delete, eventual,
 
 
 def response(result: object) -> kv_pb2.TxnResponse:
-    """What the client gets."""
+    """Decode the response that the client receives."""
     assert isinstance(result, TxnResult)
     return kv_pb2.TxnResponse.FromString(result.response)
 
 
-def test_transaction_whose_comparisons_hold_takes_its_first_branch() -> None:
-    """All its writes have one revision, that of its entry."""
+def test_transaction_takes_then_branch_when_compares_hold() -> None:
+    """All its writes get the entry's index as their revision."""
     machine = Machine()
     machine.put(b"a")
-    one = part(
+    txn_part = part(
         put(b"a", b"1"), put(b"b", b"2"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"c")]
     )
-    answer = response(machine.transact(one))
-    assert (answer.succeeded, [result.put.revision for result in answer.results]) == (True, [2, 2])
+    reply = response(machine.transact(txn_part))
+    assert (reply.succeeded, [result.put.revision for result in reply.results]) == (True, [2, 2])
     versions = [machine.version(key) for key in (b"a", b"b", b"c")]
-    assert [one and (one.value, one.revision, one.strong_index, one.create_revision) for one in versions] == [
+    assert [
+        txn_part and (txn_part.value, txn_part.revision, txn_part.strong_index, txn_part.create_revision)
+        for txn_part in versions
+    ] == [
         (b"1", 2, 2, 1),
         (b"2", 2, 2, 2),
         None,
     ]
 
 
-def test_transaction_whose_comparison_fails_takes_its_other_branch() -> None:
-    """Which is an outcome, not an error; nothing of the first branch happens."""
+def test_transaction_takes_else_branch_when_compare_fails() -> None:
+    """A failed compare is a normal outcome, not an error."""
     machine = Machine()
-    one = part(put(b"a"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"b"), get(b"a")])
-    answer = response(machine.transact(one))
-    assert (answer.succeeded, len(answer.results), answer.results[1].get.found) == (False, 2, False)
+    txn_part = part(put(b"a"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"b"), get(b"a")])
+    reply = response(machine.transact(txn_part))
+    assert (reply.succeeded, len(reply.results), reply.results[1].get.found) == (False, 2, False)
     assert (machine.value(b"a"), machine.value(b"b"), machine.keys) == (None, b"t", 1)
 
 
 def test_transaction_reads_the_state_before_its_writes() -> None:
-    """Whatever their order: gets, ranges, and what a deletion found."""
+    """Gets, ranges and a delete's `found` flag ignore the transaction's own writes, in any order."""
     machine = Machine()
     machine.put(b"a", b"old")
-    answer = response(
+    reply = response(
         machine.transact(part(put(b"a", b"new"), get(b"a"), put(b"b"), ranged(b""), delete(b"c"), put(b"d")))
     )
-    assert answer.results[1].get.value == b"old"
-    assert [(item.key, item.value) for item in answer.results[3].range.items] == [(b"a", b"old")]
-    assert (answer.results[4].delete.found, machine.value(b"a"), machine.keys) == (False, b"new", 3)
+    assert reply.results[1].get.value == b"old"
+    assert [(item.key, item.value) for item in reply.results[3].range.items] == [(b"a", b"old")]
+    assert (reply.results[4].delete.found, machine.value(b"a"), machine.keys) == (False, b"new", 3)
 
 
-def test_transaction_that_deletes_leaves_a_tombstone() -> None:
-    """As a deletion does: an eventual write that has not seen it must not undo it."""
+def test_delete_in_transaction_leaves_tombstone() -> None:
+    """An eventual write that has not seen the delete must not undo it."""
     machine = Machine()
     machine.put()
     machine.transact(part(delete(), delete(b"absent")))
@@ -65,8 +68,8 @@ def test_transaction_that_deletes_leaves_a_tombstone() -> None:
     assert (machine.value(), machine.tombstones, machine.keys, len(machine.superseded)) == (None, 2, 0, 1)
 
 
-def test_transaction_stamps_its_writes_above_what_they_replace() -> None:
-    """Whatever the clocks said (docs/protocols/eventual.md)."""
+def test_transaction_write_timestamp_exceeds_replaced_version() -> None:
+    """This holds even if the leader's clock lags (docs/protocols/eventual.md)."""
     machine = Machine()
     machine.put(hlc=NOW + 9)
     machine.transact(part(put(), put(b"new")), hlc=NOW)
@@ -74,7 +77,7 @@ def test_transaction_stamps_its_writes_above_what_they_replace() -> None:
 
 
 def test_transaction_that_reads_too_much_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is refused as a whole, and the entry has its place in the log."""
+    """The whole transaction is rejected, but its entry still counts as applied."""
     machine = Machine()
     machine.put(b"large", bytes(100))
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
@@ -82,17 +85,15 @@ def test_transaction_that_reads_too_much_changes_nothing(monkeypatch: pytest.Mon
     assert (machine.value(), machine.applied) == (None, 2)
 
 
-def test_branch_not_taken_reads_what_it_likes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its results are never made."""
+def test_result_size_limit_ignores_branch_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     machine = Machine()
     machine.put(b"large", bytes(100))
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 50)
-    answer = response(machine.transact(part(put(), otherwise=[get(b"large")])))
-    assert (answer.succeeded, machine.value()) == (True, b"t")
+    reply = response(machine.transact(part(put(), otherwise=[get(b"large")])))
+    assert (reply.succeeded, machine.value()) == (True, b"t")
 
 
-def test_transaction_without_a_write_is_an_outcome() -> None:
-    """It reads at its place in the log."""
+def test_read_only_transaction_reads_at_its_log_index() -> None:
     machine = Machine()
     machine.put()
     assert response(machine.transact(part(get()))).results[0].get.value == b"v"
@@ -100,7 +101,7 @@ def test_transaction_without_a_write_is_an_outcome() -> None:
 
 
 @pytest.mark.parametrize(
-    ("held", "asked", "in_the_way"),
+    ("held", "requested", "conflicts"),
     [
         (part(put()), part(get()), True),
         (part(put()), part(put()), True),
@@ -114,12 +115,14 @@ def test_transaction_without_a_write_is_an_outcome() -> None:
         (part(ranged(b"k")), part(get(b"k2"), put(b"j")), False),
     ],
 )
-def test_transaction_in_the_way_of_locks_is_not_done(held: object, asked: object, in_the_way: bool) -> None:
-    """Locks of both branches count, of whoever holds and of whoever asks; who waits learns for whom."""
+def test_transaction_is_blocked_by_conflicting_locks(
+    held: object, requested: object, conflicts: bool
+) -> None:
+    """Both branches of both transactions count. The result names the lock holder."""
     machine = Machine()
     machine.prepare(txn(5), held)  # type: ignore[arg-type]
-    result = machine.transact(asked)  # type: ignore[arg-type]
-    assert (result == Locked((txn(5),))) is in_the_way
-    assert isinstance(result, TxnResult) is not in_the_way
+    result = machine.transact(requested)  # type: ignore[arg-type]
+    assert (result == Locked((txn(5),))) is conflicts
+    assert isinstance(result, TxnResult) is not conflicts
     machine.decide(txn(5))
-    assert isinstance(machine.transact(asked), TxnResult)  # type: ignore[arg-type]
+    assert isinstance(machine.transact(requested), TxnResult)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Two-phase commit in one shard's log: votes, decisions, ends, and what is remembered of them."""
+"""Tests of two-phase commit in one shard's state machine: prepare, decide, resolve and outcome records."""
 
 from __future__ import annotations
 
@@ -24,28 +24,30 @@ ABSENT = Compare(key=b"k", exists=False)
 
 
 def states(machine: Machine, *txns: Any) -> list[State]:
-    """What the shard knows of each, which is what a replica that reloads knows."""
-    found = [machine.transactions.state_of(one) for one in txns or (ONE, TWO, THREE)]
+    """Return the state of each transaction, and check that a reloaded replica agrees."""
+    found = [machine.transactions.state_of(txn_id) for txn_id in txns or (ONE, TWO, THREE)]
     other = machine.reloaded()
-    assert [other.transactions.state_of(one) for one in txns or (ONE, TWO, THREE)] == found
+    assert [other.transactions.state_of(txn_id) for txn_id in txns or (ONE, TWO, THREE)] == found
     return found
 
 
-# ---- phase one ------------------------------------------------------------------------------------------------------
+# ---- prepare ---------------------------------------------------------------------------------------------
 
 
-def test_vote_takes_the_locks_of_both_branches_and_writes_nothing() -> None:
-    """Whichever branch is taken in the end."""
+def test_prepare_locks_both_branches_and_writes_nothing() -> None:
     machine = Machine()
-    one = part(put(b"a"), get(b"r"), compare=[ABSENT], otherwise=[delete(b"b")])
-    vote = machine.prepare(ONE, one)
+    txn_part = part(put(b"a"), get(b"r"), compare=[ABSENT], otherwise=[delete(b"b")])
+    vote = machine.prepare(ONE, txn_part)
     assert isinstance(vote, Vote)
     assert machine.transactions.locks.held(ONE) == Locks((b"a", b"b"), (b"k", b"r"))
     assert (machine.keys, machine.tombstones, states(machine, ONE)) == (0, 0, [State.PREPARED])
 
 
-def test_vote_says_what_each_branch_would_answer_with_its_index_as_revision() -> None:
-    """Of the state before the writes; the branch that cannot be taken is empty."""
+def test_vote_contains_results_of_both_branches() -> None:
+    """Results reflect the state before the writes and use the prepare's index as the revision.
+
+    If a local compare fails, the then branch cannot be taken and its results are empty.
+    """
     machine = Machine()
     machine.put(b"r", b"read")
     vote = machine.prepare(ONE, part(put(b"a"), get(b"r"), compare=[ABSENT], otherwise=[delete(b"r")]))
@@ -61,23 +63,23 @@ def test_vote_says_what_each_branch_would_answer_with_its_index_as_revision() ->
 
 
 @pytest.mark.parametrize("reload", [False, True])
-def test_vote_asked_for_again_is_the_same(reload: bool) -> None:
-    """Whatever else was written since: the locks hold what it looked at."""
+def test_repeated_prepare_returns_same_vote(reload: bool) -> None:
+    """The locks protect everything that the vote read, so other writes do not affect it."""
     machine = Machine()
     machine.put(b"r")
-    one = part(put(b"a"), get(b"r"), ranged(b"p"), compare=[ABSENT], otherwise=[get(b"k")])
-    first = machine.prepare(ONE, one)
+    txn_part = part(put(b"a"), get(b"r"), ranged(b"p"), compare=[ABSENT], otherwise=[get(b"k")])
+    first = machine.prepare(ONE, txn_part)
     machine.put(b"other")
     machine.prepare(TWO, part(get(b"r")))
     machine = machine.reloaded() if reload else machine
-    assert machine.prepare(ONE, one) == first
+    assert machine.prepare(ONE, txn_part) == first
     assert machine.transactions.locks.held(ONE) == Locks(
         (b"a",), (b"k", b"r"), machine.transactions.locks.held(ONE).ranges
     )
 
 
-def test_vote_in_the_way_of_a_lock_is_none_and_takes_nothing() -> None:
-    """All locks or none; the answer names all holders."""
+def test_prepare_with_lock_conflict_takes_no_locks() -> None:
+    """The result names all conflicting lock holders."""
     machine = Machine()
     machine.prepare(ONE, part(put(b"a")))
     machine.prepare(TWO, part(get(b"b")))
@@ -89,8 +91,8 @@ def test_vote_in_the_way_of_a_lock_is_none_and_takes_nothing() -> None:
 
 
 @pytest.mark.parametrize("write", ["put", "delete", "transact"])
-def test_strong_write_in_the_way_of_a_lock_is_not_done(write: str) -> None:
-    """Not even compared: the transaction may change what is compared."""
+def test_strong_write_to_locked_key_is_blocked(write: str) -> None:
+    """The write's compare is not evaluated either, because the transaction may change the key."""
     machine = Machine()
     machine.prepare(ONE, part(get(b"k")))
     attempts = {
@@ -103,10 +105,10 @@ def test_strong_write_in_the_way_of_a_lock_is_not_done(write: str) -> None:
     assert attempts[write]() != Locked((ONE,))
 
 
-def test_vote_that_would_answer_too_much_is_refused_and_takes_nothing(
+def test_prepare_over_result_size_limit_is_rejected_and_takes_no_locks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """In either branch that may be taken; of a branch that cannot be taken nothing is read."""
+    """The limit applies to each branch that may be taken. A branch that cannot be taken is not read."""
     machine = Machine()
     machine.put(b"large", bytes(100))
     machine.put()
@@ -117,8 +119,8 @@ def test_vote_that_would_answer_too_much_is_refused_and_takes_nothing(
     assert isinstance(machine.prepare(ONE, part(get(b"large"), compare=[ABSENT])), Vote)
 
 
-def test_votes_up_to_their_number_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One more is refused as an overload; a vote that stands may be asked for again; an end makes room."""
+def test_prepare_is_rejected_at_prepared_count_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A repeated prepare still succeeds, and resolving a transaction frees a slot."""
     monkeypatch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 2)
     machine = Machine()
     machine.prepare(ONE, part(put(b"a")))
@@ -130,8 +132,8 @@ def test_votes_up_to_their_number_are_taken(monkeypatch: pytest.MonkeyPatch) -> 
     assert isinstance(machine.prepare(THREE, part(put(b"c"))), Vote)
 
 
-def test_votes_up_to_their_size_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What they stage is held in memory; what reloads counts the same, and all is given back."""
+def test_prepare_is_rejected_at_prepared_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Staged writes are kept in memory. Their size is restored on reload and released on resolution."""
     monkeypatch.setattr(limits, "TRANSACTIONS_PREPARED_SIZE_BYTES_MAX", 1_000)
     machine = Machine()
     machine.prepare(ONE, part(put(b"a", bytes(500))))
@@ -145,8 +147,8 @@ def test_votes_up_to_their_size_are_taken(monkeypatch: pytest.MonkeyPatch) -> No
     assert isinstance(machine.prepare(THREE, part(put(b"c"))), Vote)
 
 
-def test_votes_up_to_their_number_of_ranges_are_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each write of the shard looks at all of them."""
+def test_prepare_is_rejected_at_range_lock_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The limit exists because every write to the shard checks all range locks."""
     monkeypatch.setattr(limits, "TRANSACTION_RANGES_PER_SHARD_MAX", 2)
     machine = Machine()
     machine.prepare(ONE, part(ranged(b"a"), ranged(b"b")))
@@ -155,15 +157,16 @@ def test_votes_up_to_their_number_of_ranges_are_taken(monkeypatch: pytest.Monkey
     assert isinstance(machine.prepare(TWO, part(put())), Vote)
 
 
-# ---- ends -----------------------------------------------------------------------------------------------------------
+# ---- decide and resolve ----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("anchor", [True, False])
 @pytest.mark.parametrize(("succeeded", "key"), [(True, b"then"), (False, b"else")])
-def test_committed_transaction_writes_its_branch_and_gives_its_locks_back(
-    anchor: bool, succeeded: bool, key: bytes
-) -> None:
-    """The revision is the vote's index, the strong index the end's: who had read between the two has not seen it."""
+def test_commit_writes_chosen_branch_and_releases_locks(anchor: bool, succeeded: bool, key: bytes) -> None:
+    """The revision is the prepare's index, and the strong index is the commit's index.
+
+    A client that read between the two has not seen the write.
+    """
     machine = Machine()
     machine.prepare(ONE, part(put(b"then"), otherwise=[put(b"else")]), anchor=0 if anchor else 1)
     machine.put(b"between")
@@ -182,8 +185,7 @@ def test_committed_transaction_writes_its_branch_and_gives_its_locks_back(
 
 
 @pytest.mark.parametrize("anchor", [True, False])
-def test_aborted_transaction_writes_nothing_and_gives_its_locks_back(anchor: bool) -> None:
-    """As if it had never been, but for its tombstone."""
+def test_abort_writes_nothing_and_releases_locks(anchor: bool) -> None:
     machine = Machine()
     machine.prepare(ONE, part(put()))
     (machine.decide if anchor else machine.resolve)(ONE, commit=False)
@@ -194,8 +196,8 @@ def test_aborted_transaction_writes_nothing_and_gives_its_locks_back(anchor: boo
     )
 
 
-def test_transaction_ends_with_the_decisions_stamp() -> None:
-    """On every shard the same, whenever its end comes there; above what it replaces all the same."""
+def test_committed_writes_use_decision_timestamp() -> None:
+    """All shards use the same timestamp, raised where needed to exceed the replaced version's."""
     machine = Machine()
     machine.put(b"newer", hlc=NOW + 100)
     machine.prepare(ONE, part(put(b"k"), put(b"newer")))
@@ -209,8 +211,8 @@ def test_transaction_ends_with_the_decisions_stamp() -> None:
     ]  # type: ignore[union-attr]
 
 
-def test_deletion_of_a_transaction_is_collected_by_its_end_and_not_its_vote() -> None:
-    """A replica may have applied the vote and hold an eventual write whose base is below the end."""
+def test_transaction_tombstone_is_collected_by_commit_index() -> None:
+    """A replica may have applied the prepare and hold an eventual write whose base precedes the commit."""
     machine = Machine()
     machine.put()
     machine.prepare(ONE, part(delete()))
@@ -237,7 +239,7 @@ def test_deletion_of_a_transaction_is_collected_by_its_end_and_not_its_vote() ->
 )
 @pytest.mark.parametrize("reload", [False, True])
 def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed: bool, reload: bool) -> None:
-    """Whatever is asked for later is answered with it, branch and stamp too, and writes nothing."""
+    """A later decide returns the first decision, including its branch and timestamp, and writes nothing."""
     machine = Machine()
     machine.prepare(ONE, part(put(b"k", b"then"), otherwise=[put(b"k", b"else")]), participants=(0, 4))
     decided = machine.decide(ONE, commit=first == "commit", hlc=NOW + 1)
@@ -253,8 +255,8 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     assert machine.version(b"k") == version
 
 
-def test_anchor_asked_to_commit_without_its_own_vote_aborts() -> None:
-    """Its vote was ended by a push long ago, or never came: nothing can be committed then, and a late vote meets that."""
+def test_anchor_aborts_commit_of_unprepared_transaction() -> None:
+    """The prepare never arrived, or a push aborted it. A late prepare then finds the abort record."""
     machine = Machine()
     decision = machine.decide(ONE)
     assert isinstance(decision, Decision)
@@ -264,8 +266,8 @@ def test_anchor_asked_to_commit_without_its_own_vote_aborts() -> None:
 
 
 @pytest.mark.parametrize("end", ["decide", "resolve"])
-def test_vote_that_comes_after_the_abort_is_refused(end: str) -> None:
-    """The tombstone: the coordinator gave up while the request was on its way."""
+def test_prepare_after_abort_is_rejected(end: str) -> None:
+    """The coordinator aborted while the prepare was in flight."""
     machine = Machine()
     getattr(machine, end)(ONE, commit=False)
     result = machine.reloaded().prepare(ONE, part(put()))
@@ -275,8 +277,8 @@ def test_vote_that_comes_after_the_abort_is_refused(end: str) -> None:
     assert not machine.transactions.locks
 
 
-def test_vote_that_comes_after_the_commit_finds_the_end() -> None:
-    """It must not take the locks a second time: nobody would give them back."""
+def test_prepare_after_commit_returns_outcome() -> None:
+    """The prepare must not take the locks again, because nothing would release them."""
     machine = Machine()
     machine.prepare(ONE, part(put()))
     machine.resolve(ONE)
@@ -285,8 +287,7 @@ def test_vote_that_comes_after_the_commit_finds_the_end() -> None:
     assert (result.end.committed, bool(machine.transactions.locks)) == (True, False)
 
 
-def test_end_that_comes_twice_at_a_participant_changes_nothing() -> None:
-    """Not the rows, not the number of ends; what was written since stays."""
+def test_repeated_resolve_changes_nothing() -> None:
     machine = Machine()
     machine.prepare(ONE, part(put(value=b"t")))
     first = machine.resolve(ONE)
@@ -296,46 +297,52 @@ def test_end_that_comes_twice_at_a_participant_changes_nothing() -> None:
     assert (machine.value(), machine.transactions.ends) == (b"since", before)
 
 
-def test_commit_of_a_transaction_without_a_vote_halts() -> None:
-    """A participant has nothing to write: replicas would lose data, in silence."""
+def test_commit_of_unprepared_transaction_halts_participant() -> None:
+    """The participant has no staged writes, so continuing would silently lose data."""
     with pytest.raises(InvariantViolated, match=str(ONE)):
         Machine().resolve(ONE)
 
 
 @pytest.mark.parametrize("first", [True, False])
-def test_end_that_differs_from_the_first_at_a_participant_changes_nothing(first: bool) -> None:
-    """It is answered with the one that stands, for whoever asked to find out: an entry must not halt every replica for ever."""
+def test_conflicting_resolve_returns_first_outcome(first: bool) -> None:
+    """The sender can detect the conflict. Halting instead would stop every replica permanently."""
     machine = Machine()
     machine.prepare(ONE, part(put()))
-    stands = machine.resolve(ONE, commit=first)
+    outcome = machine.resolve(ONE, commit=first)
     before = machine.version(b"k")
-    assert machine.resolve(ONE, commit=not first) == stands
+    assert machine.resolve(ONE, commit=not first) == outcome
     assert (machine.version(b"k"), machine.transactions.ends) == (before, 1)
 
 
-# ---- what is remembered ---------------------------------------------------------------------------------------------
+# ---- retention of outcomes -------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def few_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shard that remembers two ends."""
+    """Make the shard retain only two transaction outcomes."""
     monkeypatch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 2)
 
 
-def end_many(machine: Machine, *starts: int) -> None:
-    """Aborts as many transactions."""
+def abort_many(machine: Machine, *starts: int) -> None:
+    """Abort one transaction for each start timestamp."""
     for start in starts:
         machine.resolve(txn(900 + start, start), commit=False)
 
 
 @pytest.mark.usefixtures("few_ends")
-def test_ends_over_their_number_move_the_horizon() -> None:
-    """It is the largest start among the forgotten, and never goes back; their rows are gone, too."""
+def test_evicting_outcomes_advances_horizon() -> None:
+    """The horizon is the highest start timestamp of any evicted outcome. Evicted rows are deleted."""
     machine = Machine()
-    end_many(machine, 50, 10, 30, 60)
-    assert (machine.transactions.horizon, [one.start for one in machine.transactions.ended]) == (50, [30, 60])
-    end_many(machine, 70)
-    assert (machine.transactions.horizon, [one.start for one in machine.transactions.ended]) == (50, [60, 70])
+    abort_many(machine, 50, 10, 30, 60)
+    assert (machine.transactions.horizon, [txn_id.start for txn_id in machine.transactions.ended]) == (
+        50,
+        [30, 60],
+    )
+    abort_many(machine, 70)
+    assert (machine.transactions.horizon, [txn_id.start for txn_id in machine.transactions.ended]) == (
+        50,
+        [60, 70],
+    )
     other = machine.reloaded()
     assert (other.transactions.horizon, other.transactions.ended) == (50, machine.transactions.ended)
     assert sum(key[:1] == b"e" for key, _ in machine.rows()) == 2
@@ -343,24 +350,24 @@ def test_ends_over_their_number_move_the_horizon() -> None:
 
 @pytest.mark.usefixtures("few_ends")
 @pytest.mark.parametrize("start", [49, 50])
-def test_vote_at_or_below_the_horizon_is_refused_with_it(start: int) -> None:
-    """It may have ended and be forgotten; a new attempt must start later."""
+def test_prepare_at_or_below_horizon_is_rejected(start: int) -> None:
+    """The outcome may have been evicted. The result carries the horizon, so a retry can start above it."""
     machine = Machine()
-    end_many(machine, 50, 60, 70)
+    abort_many(machine, 50, 60, 70)
     late = txn(5, start)
-    for one in (machine, machine.reloaded()):
-        assert one.prepare(late, part(put())) == AlreadyResolved(TxnOutcome(False), 50)
-        assert isinstance(one.prepare(txn(5, 51), part(put())), Vote)
+    for replica in (machine, machine.reloaded()):
+        assert replica.prepare(late, part(put())) == AlreadyResolved(TxnOutcome(False), 50)
+        assert isinstance(replica.prepare(txn(5, 51), part(put())), Vote)
     assert states(machine, late, txn(5, 51)) == [State.ABORTED, State.PREPARED]
 
 
 @pytest.mark.usefixtures("few_ends")
 def test_transaction_prepared_below_the_horizon_may_still_commit() -> None:
-    """Its vote is known: what others forgot says nothing about it."""
+    """The shard still has the prepare record, so the horizon does not apply."""
     machine = Machine()
     machine.prepare(txn(5, 49), part(put(b"a")), anchor=1)
     machine.prepare(txn(6, 48), part(put(b"b")))
-    end_many(machine, 50, 60, 70)
+    abort_many(machine, 50, 60, 70)
     machine = machine.reloaded()
     machine.resolve(txn(5, 49))
     machine.decide(txn(6, 48))
@@ -369,13 +376,13 @@ def test_transaction_prepared_below_the_horizon_may_still_commit() -> None:
 
 @pytest.mark.usefixtures("few_ends")
 @pytest.mark.parametrize("commit", [True, False])
-def test_end_that_comes_for_a_forgotten_transaction_changes_nothing(commit: bool) -> None:
-    """It ended here so long ago that nobody remembers how: what the anchor says is the answer."""
+def test_resolve_of_evicted_transaction_changes_nothing(commit: bool) -> None:
+    """The participant no longer knows the outcome, so it echoes the anchor's decision."""
     machine = Machine()
     machine.prepare(ONE, part(put()))
     machine.resolve(ONE)
     machine.put(value=b"since")
-    end_many(machine, 50, 60)
+    abort_many(machine, 50, 60)
     ends = machine.transactions.ends
     result = machine.resolve(ONE, commit=commit)
     assert isinstance(result, Decision)
@@ -383,31 +390,31 @@ def test_end_that_comes_for_a_forgotten_transaction_changes_nothing(commit: bool
 
 
 @pytest.mark.usefixtures("few_ends")
-def test_decision_not_known_to_be_applied_by_all_is_kept_for_ever() -> None:
-    """A participant may still ask; when all have applied it, it is forgotten in its turn."""
+def test_commit_decision_is_kept_until_all_participants_resolve() -> None:
+    """A participant may still ask for the decision. After that, it is evicted like any other outcome."""
     machine = Machine()
     machine.prepare(ONE, part(put()), participants=(0, 3, 4))
     machine.decide(ONE)
-    end_many(machine, 50, 60, 70, 80)
+    abort_many(machine, 50, 60, 70, 80)
     machine = machine.reloaded()
     assert (list(machine.transactions.spreading), states(machine, ONE)) == ([ONE], [State.COMMITTED])
     assert machine.transactions.spreading[ONE].unresolved == (3, 4)
     machine.forget(ONE, TWO)
     assert (machine.transactions.spreading, list(machine.transactions.ended)) == ({}, [txn(980, 80), ONE])
     assert states(machine, ONE, TWO) == [State.COMMITTED, State.ABORTED]
-    end_many(machine, 90, 100)
+    abort_many(machine, 90, 100)
     assert states(machine, ONE) == [State.ABORTED]
 
 
 @pytest.mark.usefixtures("few_ends")
 @pytest.mark.parametrize("commit", [True, False])
-def test_decision_about_a_forgotten_transaction_says_so(commit: bool) -> None:
-    """It was committed, and all have applied it: to call it aborted would be a lie."""
+def test_decide_for_evicted_transaction_reports_forgotten(commit: bool) -> None:
+    """The transaction committed on all participants, so reporting an abort would be wrong."""
     machine = Machine()
     machine.prepare(ONE, part(put()))
     machine.decide(ONE)
     machine.forget(ONE)
-    end_many(machine, 50, 60)
+    abort_many(machine, 50, 60)
     before = [row for row in machine.rows() if row[0][:1] in b"edp"]
     decision = machine.decide(ONE, commit=commit)
     assert isinstance(decision, Decision)
@@ -416,8 +423,7 @@ def test_decision_about_a_forgotten_transaction_says_so(commit: bool) -> None:
     assert not machine.decide(txn(3, 99), commit=False).forgotten  # type: ignore[attr-defined]
 
 
-def test_decision_forgotten_twice_is_forgotten_once() -> None:
-    """The request may be repeated."""
+def test_forget_is_idempotent() -> None:
     machine = Machine()
     machine.prepare(ONE, part(put()))
     machine.decide(ONE)
@@ -428,19 +434,18 @@ def test_decision_forgotten_twice_is_forgotten_once() -> None:
     assert len(rows) == 1
 
 
-def test_transaction_with_its_anchor_alone_has_nothing_to_spread() -> None:
-    """Its decision may be forgotten at once."""
+def test_commit_with_anchor_as_only_participant_is_fully_resolved() -> None:
+    """The decision can be evicted without a forget command."""
     machine = Machine()
     machine.prepare(ONE, part(put()), participants=(0,))
     machine.decide(ONE)
     assert (machine.transactions.spreading, list(machine.transactions.ended)) == ({}, [ONE])
 
 
-def test_response_recorded_with_a_decision_is_the_clients() -> None:
-    """As it was given, whatever it says."""
+def test_decide_records_client_response_verbatim() -> None:
     response = kv_pb2.TxnResponse(succeeded=True, transaction_id=str(ONE)).SerializeToString()
     machine = Machine()
     machine.prepare(ONE, part(put()))
-    name = kv_pb2.RequestId(session=bytes(16), sequence=1, started=NOW)
-    machine.decide(ONE, request=name, response=response)
-    assert machine.reloaded().transact(part(), request=name) == TxnResult(response)
+    request_id = kv_pb2.RequestId(session=bytes(16), sequence=1, started=NOW)
+    machine.decide(ONE, request=request_id, response=response)
+    assert machine.reloaded().transact(part(), request=request_id) == TxnResult(response)

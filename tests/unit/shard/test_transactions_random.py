@@ -1,4 +1,4 @@
-"""Any sequence of commands: what two replicas say, one of which reloads whenever; and what a naive model of the shard says."""
+"""Property tests of transactions: replica determinism across reloads, and serializability."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ OPERATIONS = st.one_of(
 
 
 def written(operation: kv_pb2.BatchOperation) -> bytes:
-    """The key that it writes."""
+    """Return the key that the operation writes, or b"" for a read."""
     return operation.put.key or operation.delete.key
 
 
@@ -76,29 +76,31 @@ COMMANDS = st.lists(
 
 
 def transaction(number: int) -> Txn:
-    """Odd ones have their anchor here; the later numbers are not the younger."""
+    """Return transaction `number`. Odd numbers are anchored on this shard. Start times are not in order."""
     return txn(number, (number * 3) % 7)
 
 
-class Player:
-    """Applies commands as the log of a correct cluster could hold them: ends follow the anchor's first decision."""
+class CommandBuilder:
+    """Builds commands that a correct cluster could log: every resolve follows the anchor's first decision."""
 
     def __init__(self) -> None:
         self.sequence = self.requests = 0
         self.decided: dict[int, tuple[bool, bool]] = {}
 
     def command(self, state: Callable[[int], State], what: str, *rest: Any) -> Callable[[Machine], object]:
-        """One command, to be applied to each machine; `state`: what the shard knows of a transaction."""
+        """Return a function that applies one command. `state` looks up a transaction's state on the shard."""
         if what in ("put", "transact"):
             *rest, by_client = rest
             self.requests += by_client
-            name = request(bytes(16), self.requests, started=NOW) if by_client else None
+            request_id = request(bytes(16), self.requests, started=NOW) if by_client else None
             if what == "transact":
-                return lambda machine: machine.transact(rest[0], NOW, name)
+                return lambda machine: machine.transact(rest[0], NOW, request_id)
             return lambda machine: machine.put(rest[0], b"v", rest[1])
         if what == "prepare":
-            number, one = rest
-            return lambda machine: machine.prepare(transaction(number), one, anchor=0 if number % 2 else 1)
+            number, txn_part = rest
+            return lambda machine: machine.prepare(
+                transaction(number), txn_part, anchor=0 if number % 2 else 1
+            )
         if what == "end":
             return self._end(state, *rest)
         if what == "forget":
@@ -111,35 +113,40 @@ class Player:
         return lambda machine: getattr(machine, what)(*rest)
 
     def _end(
-        self, state: Callable[[int], State], number: int, commit: bool, succeeded: bool, named: bool
+        self, state: Callable[[int], State], number: int, commit: bool, succeeded: bool, has_request_id: bool
     ) -> Callable[[Machine], object]:
-        """At an anchor whatever is asked for; elsewhere what its anchor decided once, COMMIT only after the vote here."""
-        one = transaction(number)
+        """Return a decide if this shard is the anchor, and a resolve otherwise.
+
+        A resolve repeats the first decision, which is a commit only if the transaction is prepared here.
+        """
+        txn_id = transaction(number)
         if number % 2:
-            self.requests += named
-            name = request(bytes(16), self.requests, started=NOW) if named and commit else None
-            return lambda machine: machine.decide(one, commit, succeeded, request=name, response=b"answer")
+            self.requests += has_request_id
+            request_id = request(bytes(16), self.requests, started=NOW) if has_request_id and commit else None
+            return lambda machine: machine.decide(
+                txn_id, commit, succeeded, request=request_id, response=b"answer"
+            )
         commit = commit and state(number) is State.PREPARED
         commit, succeeded = self.decided.setdefault(number, (commit, succeeded))
-        return lambda machine: machine.resolve(one, commit, succeeded)
+        return lambda machine: machine.resolve(txn_id, commit, succeeded)
 
 
 @given(COMMANDS)
-def test_replicas_that_apply_the_same_commands_are_equal_whenever_they_reload(
+def test_replicas_stay_identical_across_reloads(
     commands: list[tuple[Any, ...]],
 ) -> None:
-    """Invariant 13 with transactions: the same answers, rows and hash; small bounds, so that ends and votes are refused."""
+    """This is invariant 13 with transactions. Small limits force evictions and rejected prepares."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 2)
         patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 3)
         live = Machine()
         other = Machine()
-        player = Player()
+        builder = CommandBuilder()
         for what, *rest in commands:
             if what == "reload":
                 other = other.reloaded()
                 continue
-            command = player.command(
+            command = builder.command(
                 lambda number: live.transactions.state_of(transaction(number)), what, *rest
             )
             first = command(live)
@@ -157,26 +164,28 @@ def test_replicas_that_apply_the_same_commands_are_equal_whenever_they_reload(
 
 
 def check(machine: Machine) -> None:
-    """What must hold in every state."""
+    """Check the invariants of the transaction table, the locks and the key count."""
     transactions = machine.transactions
     locks = machine.transactions.locks
-    for one, prepared in transactions.prepared.items():
-        assert one not in transactions.ended
-        assert one not in transactions.spreading
-        assert [locks.writer(key) for key in locks.held(one).writes] == [one] * len(locks.held(one).writes)
+    for txn_id, prepared in transactions.prepared.items():
+        assert txn_id not in transactions.ended
+        assert txn_id not in transactions.spreading
+        assert [locks.writer(key) for key in locks.held(txn_id).writes] == [txn_id] * len(
+            locks.held(txn_id).writes
+        )
         assert prepared.index <= machine.applied
-    assert transactions.size_bytes == sum(one.size_bytes for one in transactions.prepared.values())
+    assert transactions.size_bytes == sum(txn_id.size_bytes for txn_id in transactions.prepared.values())
     assert bool(locks) == bool(transactions.prepared)
     assert all(locks.is_locked(key) for key in list(machine.waiting.keys()))
     assert machine.keys == sum(version.value is not None for _, version in machine.scan(b"", None))
     assert len(transactions.ended) <= limits.TRANSACTIONS_ENDED_PER_SHARD_MAX
 
 
-# ---- serializability, against a dictionary --------------------------------------------------------------------------
+# ---- serializability, checked against a dict -------------------------------------------------------------
 
 
 def run_branch(state: dict[bytes, bytes], operations: Any) -> list[object]:
-    """What the operations answer, then do, to a dictionary."""
+    """Evaluate the operations on the dict model, then apply their writes. Return the results."""
     answers: list[object] = []
     for operation in operations:
         if operation.HasField("get"):
@@ -197,8 +206,8 @@ def run_branch(state: dict[bytes, bytes], operations: Any) -> list[object]:
     return answers
 
 
-def shown(results: Any) -> list[object]:
-    """What the shard answered, likewise."""
+def model_results(results: Any) -> list[object]:
+    """Convert the shard's results to the format of `run_branch`."""
     answers: list[object] = []
     for result in results:
         if result.HasField("get"):
@@ -210,9 +219,9 @@ def shown(results: Any) -> list[object]:
     return answers
 
 
-def holds(state: dict[bytes, bytes], one: Part) -> bool:
-    """Whether the part's comparisons hold."""
-    return all((compare.key in state) == compare.exists for compare in one.compare)
+def holds(state: dict[bytes, bytes], txn_part: Part) -> bool:
+    """Return True if the part's compares hold in the dict model."""
+    return all((compare.key in state) == compare.exists for compare in txn_part.compare)
 
 
 STRONG = st.lists(
@@ -228,10 +237,10 @@ STRONG = st.lists(
 
 
 @given(STRONG)
-def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(
+def test_overlapping_transactions_are_serializable(
     steps: list[tuple[Any, ...]],
 ) -> None:
-    """A transaction's answer, given at its vote, is what a dictionary answers at its end, and so is what it leaves behind."""
+    """The results in a vote and the final state match a dict that runs each transaction at its commit."""
     machine = Machine()
     state = dict[bytes, bytes]()
     votes: dict[int, tuple[Vote, Part]] = {}
@@ -245,7 +254,7 @@ def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(
                 response = kv_pb2.TxnResponse.FromString(result.response)
                 assert response.succeeded == holds(state, rest[0])
                 branch = rest[0].then if response.succeeded else rest[0].otherwise
-                assert shown(response.results) == run_branch(state, branch)
+                assert model_results(response.results) == run_branch(state, branch)
         elif what == "prepare":
             vote = machine.prepare(txn(rest[0]), rest[1])
             if isinstance(vote, Vote) and rest[0] not in votes:
@@ -257,10 +266,10 @@ def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(
             succeeded = vote_and_part is not None and vote_and_part[0].matched
             machine.decide(txn(number), commit, succeeded)
             if vote_and_part is not None and commit:
-                vote, one = vote_and_part
-                assert succeeded == holds(state, one)
-                assert shown(vote.then if succeeded else vote.otherwise) == run_branch(
-                    state, one.then if succeeded else one.otherwise
+                vote, txn_part = vote_and_part
+                assert succeeded == holds(state, txn_part)
+                assert model_results(vote.then if succeeded else vote.otherwise) == run_branch(
+                    state, txn_part.then if succeeded else txn_part.otherwise
                 )
         found = {key: version.value for key, version in machine.scan(b"", None) if version.value is not None}
         assert found == state

@@ -1,4 +1,4 @@
-"""A version's row."""
+"""Tests of the row encoding of a key's version."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ U64 = st.integers(0, 2**64 - 1)
 NODES = st.text(max_size=63).filter(lambda text: len(text.encode()) < 256)
 VALUES = st.binary(max_size=300)
 ZERO = st.just(0)
-ENDS = ((st.none() | VALUES, ZERO, ZERO), (VALUES, U64, ZERO), (VALUES, ZERO, U64))
-"""Value, expiry and lease."""
+TRAILING_FIELDS = ((st.none() | VALUES, ZERO, ZERO), (VALUES, U64, ZERO), (VALUES, ZERO, U64))
+"""Strategies for the valid combinations of value, expiry and lease."""
 
 
-@given(st.one_of(st.builds(Version, U64, U64, U64, U64, U64, NODES, U64, *end) for end in ENDS))
-def test_version_encoded_decodes_to_itself(version: Version) -> None:
-    """An empty value is not a tombstone; any origin's name fits."""
+@given(
+    st.one_of(st.builds(Version, U64, U64, U64, U64, U64, NODES, U64, *fields) for fields in TRAILING_FIELDS)
+)
+def test_version_round_trips(version: Version) -> None:
+    """An empty value stays distinct from a tombstone, and every valid node name fits."""
     assert decode_version(encode_version(*version)) == version
 
 
 @pytest.mark.parametrize("size", [0, 1, 49, 50, 51])
-def test_version_cut_short_is_corrupt(size: int) -> None:
-    """A row that ends within its header or its origin's name is not taken for a value."""
+def test_truncated_version_raises_corrupt(size: int) -> None:
+    """The row ends inside its header or inside the origin's name."""
     row = encode_version(1, 1, 1, 1, 1, "node", 1, b"")
     with pytest.raises(Corrupt):
         decode_version(row[:size])

@@ -1,4 +1,4 @@
-"""Eventual writes that meet a transaction's locks: they wait in the shard's queue, in order."""
+"""Tests of eventual writes that are blocked by a transaction's locks."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ LATER_WRITE = kv_pb2.SUPERSEDED_REASON_LATER_WRITE
 
 
 def locked(*operations: object) -> Machine:
-    """A machine with the operations prepared by transaction one, at index 1."""
+    """Return a state machine in which transaction ONE has prepared the operations at index 1."""
     machine = Machine()
     machine.prepare(ONE, part(*(operations or (get(),))))  # type: ignore[arg-type]
     return machine
 
 
-def test_write_of_a_locked_key_has_its_place_and_waits() -> None:
-    """It is sequenced, so that it is not sent again; it has no effect before the transaction ends."""
+def test_write_to_locked_key_is_sequenced_but_blocked() -> None:
+    """Sequencing stops the origin from resending. The write takes effect when the transaction resolves."""
     machine = locked()
     assert machine.sequence(eventual(1)) == Sequenced({B: 1})
     assert (machine.sequenced[B], machine.value(), len(machine.waiting)) == (1, None, 1)
@@ -38,15 +38,15 @@ def test_write_of_a_locked_key_has_its_place_and_waits() -> None:
     assert not any(key[:1] == b"w" for key, _ in machine.rows())
 
 
-def test_write_of_a_free_key_does_not_wait_for_others() -> None:
-    """Also behind one that waits, of the same origin."""
+def test_write_to_unlocked_key_is_not_blocked() -> None:
+    """This holds even after a blocked write from the same origin."""
     machine = locked(put(b"k"))
     machine.sequence(eventual(1), eventual(2, b"free"))
     assert (machine.value(b"free"), len(machine.waiting)) == (b"e", 1)
 
 
-def test_write_that_comes_twice_waits_once() -> None:
-    """By its origin's watermark, as any."""
+def test_duplicate_write_is_blocked_once() -> None:
+    """The origin's watermark identifies the duplicate."""
     machine = locked()
     machine.sequence(eventual(1))
     machine.sequence(eventual(1))
@@ -54,15 +54,15 @@ def test_write_that_comes_twice_waits_once() -> None:
 
 
 @pytest.mark.parametrize("operation", [put(), delete(), get(), ranged(b"k")])
-def test_write_in_the_way_of_any_lock_waits(operation: object) -> None:
-    """A range's keys too, also those that do not exist."""
+def test_every_kind_of_lock_blocks_write(operation: object) -> None:
+    """A range lock also covers keys that do not exist."""
     machine = locked(operation)
     machine.sequence(eventual(1))
     assert len(machine.waiting) == 1
 
 
-def test_writes_of_one_key_take_effect_in_the_order_of_the_log() -> None:
-    """By last writer wins, as they would have; all at the index of the end."""
+def test_blocked_writes_to_one_key_apply_in_log_order() -> None:
+    """The last writer wins as usual, and all writes take effect at the index of the resolution."""
     machine = locked()
     machine.sequence(eventual(1, value=b"1", base=0, hlc=NOW + 1))
     machine.sequence(eventual(1, value=b"old", base=0, hlc=NOW, node="c"))
@@ -74,8 +74,8 @@ def test_writes_of_one_key_take_effect_in_the_order_of_the_log() -> None:
     assert machine.superseded[Origin("c", 1), 1].outcome == (LATER_WRITE, 5)
 
 
-def test_origins_second_write_wins_over_its_first_whatever_its_clock() -> None:
-    """An origin's own order is by its numbers."""
+def test_later_write_of_same_origin_wins_despite_older_timestamp() -> None:
+    """Writes of one origin are ordered by sequence number."""
     machine = locked()
     machine.sequence(eventual(1, value=b"1", hlc=NOW + 9))
     machine.sequence(eventual(2, value=b"2", hlc=NOW))
@@ -87,8 +87,8 @@ def test_origins_second_write_wins_over_its_first_whatever_its_clock() -> None:
     ("base", "survives"),
     [(0, False), (1, False), (2, False), (3, False), (4, True)],
 )
-def test_write_against_a_transactions_is_judged_by_its_end(base: int, survives: bool) -> None:
-    """Its vote is at 1, its end at 4: who had applied less than the end had not seen the strong write."""
+def test_write_survives_transaction_only_if_base_includes_commit(base: int, survives: bool) -> None:
+    """The prepare is at index 1 and the commit at 4. An origin with a base below 4 had not seen the write."""
     machine = locked(put())
     machine.put(b"other")
     machine.put(b"other")
@@ -96,13 +96,13 @@ def test_write_against_a_transactions_is_judged_by_its_end(base: int, survives: 
     machine.sequence(eventual(1, base=base, hlc=NOW + 5))
     assert machine.value() == (b"e" if survives else b"t")
     if not survives:
-        # (What won is named by its revision, which is that of the vote.)
+        # The record names the winner by its revision, which is the prepare's index.
         assert machine.superseded[B, 1].outcome == (STRONG_WRITE, 1)
 
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"t"), (False, b"e")])
-def test_write_that_waited_for_a_transactions_write_loses_against_it(commit: bool, value: bytes) -> None:
-    """It had not seen it, whatever its clock says; against one that was aborted it does not."""
+def test_blocked_write_is_superseded_only_if_transaction_commits(commit: bool, value: bytes) -> None:
+    """The blocked write had not seen the transaction's write, so its later timestamp does not matter."""
     machine = locked(put())
     machine.sequence(eventual(1, base=1, hlc=NOW + 100))
     machine.decide(ONE, commit=commit)
@@ -110,8 +110,7 @@ def test_write_that_waited_for_a_transactions_write_loses_against_it(commit: boo
     assert ((B, 1) in machine.superseded) is commit
 
 
-def test_write_that_waits_for_two_readers_waits_for_both() -> None:
-    """Shared locks: the last one out lets it in."""
+def test_write_stays_blocked_until_all_shared_locks_are_released() -> None:
     machine = locked(get())
     machine.prepare(TWO, part(ranged(b"k")))
     machine.sequence(eventual(1))
@@ -122,8 +121,8 @@ def test_write_that_waits_for_two_readers_waits_for_both() -> None:
     assert (machine.value(), len(machine.waiting)) == (b"e", 0)
 
 
-def test_writes_of_several_keys_leave_as_their_keys_are_free() -> None:
-    """And keep their rows until then; numbers begin anew when none waits."""
+def test_blocked_writes_are_released_per_key() -> None:
+    """Blocked writes survive a reload. Numbering restarts when the queue is empty."""
     machine = locked(get(b"a"), get(b"both"))
     machine.prepare(TWO, part(get(b"b"), get(b"both")))
     for sequence, key in enumerate((b"a", b"both", b"b"), 1):
@@ -137,8 +136,8 @@ def test_writes_of_several_keys_leave_as_their_keys_are_free() -> None:
     assert machine.waiting.add(write_of(eventual(9))) == 1
 
 
-def test_write_from_a_clock_far_ahead_counts_by_the_time_of_the_end() -> None:
-    """The tolerated skew is above the leader's time when it takes effect."""
+def test_blocked_write_timestamp_is_clamped_at_resolution_time() -> None:
+    """The limit is the leader's time when the write takes effect, plus the maximum clock skew."""
     skew = limits.CLOCK_SKEW_MS_MAX << 16
     machine = locked()
     machine.sequence(eventual(1, hlc=NOW * 2))
@@ -148,8 +147,7 @@ def test_write_from_a_clock_far_ahead_counts_by_the_time_of_the_end() -> None:
     assert version.hlc == NOW + 7 + skew
 
 
-def test_deletion_that_waited_leaves_one_tombstone() -> None:
-    """It is collected by the index at which it took effect."""
+def test_blocked_delete_is_collected_by_index_at_which_it_took_effect() -> None:
     machine = locked()
     machine.put(b"x")
     machine.sequence(eventual(1, value=None))
@@ -160,8 +158,8 @@ def test_deletion_that_waited_leaves_one_tombstone() -> None:
     assert (machine.tombstones, machine.version(b"k")) == (0, None)
 
 
-def test_deletions_of_one_key_that_waited_together_leave_one_tombstone() -> None:
-    """They take effect at one index, so they have one row: it must not be counted for each."""
+def test_blocked_deletes_of_one_key_leave_one_tombstone() -> None:
+    """The deletes take effect at the same index and share one row, which must be counted once."""
     machine = locked()
     machine.sequence(eventual(1, value=None))
     machine.sequence(eventual(2, value=None))
@@ -171,11 +169,11 @@ def test_deletions_of_one_key_that_waited_together_leave_one_tombstone() -> None
     assert machine.tombstones == 0
 
 
-# ---- the queue ------------------------------------------------------------------------------------------------------
+# ---- BlockedWrites ---------------------------------------------------------------------------------------
 
 
-def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
-    """Of all keys that were released and are free; the rest stays in its order, and its numbers stay."""
+def test_take_unlocked_returns_writes_in_queue_order() -> None:
+    """Writes to keys that are still locked keep their order and their numbers."""
     waiting = BlockedWrites()
     numbers = [
         waiting.add(write_of(eventual(sequence, key)))
@@ -195,8 +193,7 @@ def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
     assert waiting.take_unlocked(released, lambda key: True) == []
 
 
-def test_size_of_the_queue_is_that_of_its_keys_and_values() -> None:
-    """Whoever bounds it counts what is held in memory; all is given back."""
+def test_queue_size_counts_keys_and_values() -> None:
     waiting = BlockedWrites()
     waiting.add(write_of(eventual(1, b"x", b"123")))
     waiting.add(write_of(eventual(2, b"yy", None)))
@@ -207,8 +204,8 @@ def test_size_of_the_queue_is_that_of_its_keys_and_values() -> None:
     assert waiting.size_bytes == 0
 
 
-def test_floor_of_the_queue_is_the_lowest_base() -> None:
-    """Tombstones above it stay: what waits has not seen them."""
+def test_queue_floor_is_lowest_base() -> None:
+    """GC must keep tombstones above the floor, because a blocked write has not seen them."""
     waiting = BlockedWrites()
     assert waiting.floor(8) == 8
     waiting.add(write_of(eventual(1, b"x", base=5)))

@@ -1,4 +1,4 @@
-"""The arithmetic of the limit, and the classification of commands."""
+"""Tests of the storage capacity calculation and of classifying commands by their effect on space."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ OWN = {"log-spare": 64 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
 def test_capacity_follows_the_smallest_bound(
     free_mib: int, quota_mib: int, size_mib: int, bound: str
 ) -> None:
-    """Two segments, the ballast and other programs' files are subtracted, also if the quota is below the file's size."""
+    """Two WAL segments, the ballast and foreign files are subtracted, even if the store exceeds the quota."""
     capacity = capacity_of(
         DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), Storage()
     )
@@ -51,7 +51,7 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
     ("otherwise", "growth"),
     [("put", Growth.ADDS), ("increment", Growth.ADDS), ("get", Growth.RESIDUE), ("delete", Growth.FREES)],
 )
-def test_transaction_is_judged_by_both_branches(operation: str, otherwise: str, growth: Growth) -> None:
+def test_transaction_growth_considers_both_branches(operation: str, otherwise: str, growth: Growth) -> None:
     """The branch is not known at admission."""
     part = {"then": [{"delete": {"key": b"k"}}], "otherwise": [{otherwise: {}}]}
     assert growth_of(Command(**{operation: {"part": part}}), lambda key: key == b"k") is growth  # type: ignore[arg-type]
@@ -62,7 +62,7 @@ def test_transaction_is_judged_by_both_branches(operation: str, otherwise: str, 
     [StoreUsage(1000, 400, 0, True), StoreUsage(500, 500, 0, True), StoreUsage(1000, 500, 0, False)],
     ids=["deletes", "compaction", "the backup ends"],
 )
-def test_file_that_outgrows_its_rows_is_full_until_its_pages_may_be_usable(relief: StoreUsage) -> None:
+def test_excessive_file_growth_clears_when_free_pages_may_be_reused(relief: StoreUsage) -> None:
     """The bytes in use stay below the limit of 800, while the file grows into the reserve of 200."""
     growth = FileGrowth(StoreUsage(500, 500))
     assert not growth.is_excessive(StoreUsage(890, 500, 0, True), 800, 200)
