@@ -121,8 +121,8 @@ class ScriptNodes(ExitStack):
             "is gone"
             if found.value is None
             else "stays"
-            if found.value.ttl is None
-            else f"has {found.value.ttl:.1f} s left"
+            if found.value.ttl_remaining is None
+            else f"has {found.value.ttl_remaining:.1f} s left"
         )
         self._say(f"{key} {what}, says {found.served.node}")
 
@@ -135,7 +135,7 @@ class ScriptNodes(ExitStack):
         self._run(
             self._kv.txn()
             .then(*(Put(*item.split("=")) if "=" in item else Delete(item) for item in writes))
-            .run()
+            .commit()
         )
 
     def do_accept(self, name: str, key: str, value: str) -> None:
@@ -175,7 +175,7 @@ class ScriptNodes(ExitStack):
                 async with (await self._cluster.client(client)).lock(
                     "job", ttl=5, value=client, **_options(words)
                 ) as self._locks[client]:
-                    self._say(f"{client} holds, token {self._locks[client].token}")
+                    self._say(f"{client} holds, token {self._locks[client].fencing_token}")
                     await release.wait()
             except KvError as error:
                 self._say(f"{client}: {error.message}")
@@ -190,12 +190,14 @@ class ScriptNodes(ExitStack):
 
     def do_fenced(self, client: str) -> None:
         """Run a transaction that is guarded by this client's lock, as if its request had been delayed."""
-        result = self._run(self._kv.txn().if_(self._locks[client].held()).then(Put("result", client)).run())
+        result = self._run(
+            self._kv.txn().if_(self._locks[client].is_owner()).then(Put("result", client)).commit()
+        )
         self._say(f"the write of {client} {'takes effect' if result else 'is refused'}")
 
     def do_line(self) -> None:
         """Print the lock's queue and the number of watch events that all nodes have sent."""
-        line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
+        line = " ".join(ticket.text for ticket in self._run(self._kv.lock_queue("job", limit=99)))
         woken = sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)
         self._say(f"line: {line}; woken so far: {woken}")
 

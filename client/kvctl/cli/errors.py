@@ -186,7 +186,7 @@ class CliError(Exception):
     @property
     def label(self) -> str:
         """The short text that a table shows in place of the node's response."""
-        from kvclient.errors import TLS_ADVICE
+        from kvcommon.errors import TLS_ADVICE
 
         if self.is_denial:
             return "access denied"
@@ -237,7 +237,7 @@ def not_installed(error: ModuleNotFoundError) -> CliError | None:
 
 def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
     """Return the error for an `ErrorInfo.reason`, with the matching exit code and hint."""
-    from kvclient.errors import TLS_ADVICE
+    from kvcommon.errors import TLS_ADVICE
 
     metadata = metadata or {}
     code = CODES_BY_REASON.get(reason, ExitCode.INTERNAL)
@@ -249,8 +249,8 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
     """Convert a failed RPC to a `CliError`. `channel` is the channel to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 
-    from kvclient._auth_channel import credentials_of
-    from kvclient.errors import TLS_ADVICE
+    from kvcommon.auth_channel import credentials_of
+    from kvcommon.errors import TLS_ADVICE
     from kvcommon.tls_errors import explain_tls_failure
 
     call: Any = error  # grpcio's errors also implement the call interface.

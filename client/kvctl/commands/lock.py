@@ -77,14 +77,17 @@ def lock(
     with open_client(context, waits_for_cluster=wait != 0) as client:
         # This message is only informational. Acquiring the lock reports any error that matters.
         with suppress(KvError):
-            if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit, timeout=1)) >= limit:
+            if (
+                sys.stderr.isatty()
+                and len(holders := client.lock_queue(name, limit=limit, timeout=1)) >= limit
+            ):
                 note(
                     f"{name} is held by "
                     f"{', '.join(context.encoding.shorten(holder.value) for holder in holders)}"
                 )
-        with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
-            program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.token
-            outcome = guarded(program, lambda: held.remaining, GRACE_S)
+        with client.semaphore(name, limit, ttl=ttl, wait_timeout=wait, lock_delay=GRACE_S + 1) as held:
+            program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.fencing_token
+            outcome = guarded(program, lambda: held.ttl_remaining, GRACE_S)
             if outcome.expired:
                 held.check()
                 raise by_reason(

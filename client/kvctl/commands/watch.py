@@ -66,12 +66,12 @@ def watch(
         ) from None
     options: dict[str, Any] = {
         "key" if exact else "prefix": context.encoding.decode(prefix, "PREFIX"),
-        "resume": token,
+        "resume_token": token,
     }
     options |= {
         "snapshot": snapshot,
-        "previous": previous,
-        "superseded": superseded,
+        "with_previous": previous,
+        "include_superseded": superseded,
         "consistency": consistency.value,
     }
     with open_client(context) as client, client.watch(**options) as changes:
@@ -79,7 +79,7 @@ def watch(
             yield Result(parts=[Notice("watching; press Ctrl-C to stop", aside=True)])
         for change in itertools.islice(_until_interrupted(changes), count):
             line = (
-                json.dumps(_change_json(context, change, changes.token, explain))
+                json.dumps(_change_json(context, change, changes.resume_token, explain))
                 if context.as_json
                 else _change_text(context, change, explain)
             )
@@ -98,7 +98,7 @@ def _until_interrupted(changes: Watch) -> Iterator[Change | Resync]:
     was_stale = False
     try:
         while not interrupted:
-            if (change := changes.next(timeout=0.1)) is not None:
+            if (change := changes.next(wait_timeout=0.1)) is not None:
                 yield change
             elif (changes.stale_for > STALE_S) != was_stale:
                 was_stale = not was_stale
@@ -115,8 +115,8 @@ def _change_json(context: Context, change: Change | Resync, token: bytes, explai
     if isinstance(change, Resync):
         keys = [context.encoding.json_field("key", key) for key in sorted(change.keys)]
         return {"kind": "resync", "shard": change.shard, "keys": keys, "resume_token": token.hex()}
-    data = {"kind": change.kind, **item_json(context, change.key, change.item), "cause": change.cause}
-    data |= {"shard": change.shard, "shard_revision": change.place, "txn_continues": change.more}
+    data = {"kind": change.kind, **item_json(context, change.key, change.kv), "cause": change.cause}
+    data |= {"shard": change.shard, "shard_revision": change.revision, "txn_continues": change.txn_continues}
     data |= {
         name: value
         for name in ("transaction_id", "operation_id", "traceparent")
@@ -147,10 +147,10 @@ def _change_text(context: Context, change: Change | Resync, explain: bool) -> st
     show = context.encoding.shorten
     remarks = [
         change.cause if change.cause in ("expired", "revoked") else "",
-        "tentative" if change.item.tentative else "",
+        "tentative" if change.kv.tentative else "",
         change.reason.name.lower().replace("_", " ") if change.reason else "",
         f"was {show(change.previous.value)}" if change.previous is not None else "",
-        explanation(change) if explain and change.place and change.cause != "snapshot" else "",
+        explanation(change) if explain and change.revision and change.cause != "snapshot" else "",
     ]
     fields = (
         change.kind,

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient import Consistency, OperationState, Role, SupersededReason, errors
+from kvclient import Consistency, ReplicaRole, SupersededReason, WriteState, errors
 from tests.support.fake_cluster import FakeCluster, running_cluster
 
 LONE_SURROGATE = "\ud800"
@@ -26,7 +26,7 @@ async def test_put_and_get_strong_text_and_bytes_round_trip(
     assert value is not None
     assert (value.value, value.version) == (b"\x00\xff", 2)
     assert (value.revision, value.create_revision) == (second.revision, first.revision)
-    assert value.served.role is Role.LEADER
+    assert value.served.role is ReplicaRole.LEADER
     assert value.served.consistency is Consistency.STRONG
     assert value.served.node == cluster.leader_of("schlüssel").name
     assert value.served.staleness == 0.0
@@ -140,14 +140,14 @@ async def test_eventual_write_superseded_is_told_by_its_operation_id(
     cluster.holds_eventual = True
     lost = await kv.put("k", "eventual", consistency="eventual", acks=2)
     assert (lost.revision, lost.acks, bool(lost.operation_id)) == (0, 2, True)
-    assert (await kv.operation(lost.operation_id)).state is OperationState.PENDING
+    assert (await kv.write_status(lost.operation_id)).state is WriteState.PENDING
     strong = await kv.put("k", "strong")
     cluster.settle()
-    fate = await kv.operation(lost.operation_id)
-    assert fate.state is OperationState.SUPERSEDED
+    fate = await kv.write_status(lost.operation_id)
+    assert fate.state is WriteState.SUPERSEDED
     assert fate.reason is SupersededReason.STRONG_WRITE
     assert (fate.superseded_by, fate.key) == (strong.revision, b"k")
-    assert (await kv.operation("n9.1")).state is OperationState.UNKNOWN
+    assert (await kv.write_status("n9.1")).state is WriteState.UNKNOWN
 
 
 async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
@@ -158,7 +158,7 @@ async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
     node = next(iter(cluster.nodes.values()))
     for other in cluster.nodes.values():
         if other is not node:
-            kv._router.health.of(other.address).on_latency(9.0)
+            kv._context.router.health.of(other.address).on_latency(9.0)
     await kv.put("k", "v", consistency="eventual")
     tentative = [await kv.get("k", consistency="eventual") for _ in range(20)]
     assert any(value is not None and value.tentative for value in tentative)
@@ -185,7 +185,7 @@ async def test_session_reads_its_writes_from_a_lagging_replica(
     for node in cluster.nodes.values():
         if node is not leader:
             node.lag = {shard.number: 0 for shard in cluster.shards}
-    kv._router.health.of(leader.address).on_latency(9.0)
+    kv._context.router.health.of(leader.address).on_latency(9.0)
     session = kv.session()
     await session.put("k", "v")
     for _ in range(20):
@@ -258,7 +258,7 @@ async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: 
         ("range_page", (), {"limit": "1"}, "limit"),
         ("range_page", (), {"page_token": "t"}, "page_token"),
         ("range_page", (), {"keys_only": "yes"}, "keys_only"),
-        ("open", (), {"timeout": "1"}, "timeout"),
+        ("open", (), {"wait_timeout": "1"}, "wait_timeout"),
         *(
             ("get", ("k",), {"timeout": wrong}, "timeout")
             for wrong in (-1, "1", True, float("inf"), float("-inf"), float("nan"), 86_401, 10**5_000)
@@ -342,7 +342,7 @@ def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(
             kv.__aenter__,
         ):
             with pytest.raises(
-                errors.InvalidArgument, match=r"another event loop; make one for each asyncio\.run"
+                errors.InvalidArgument, match=r"another event loop; create one for each asyncio\.run"
             ):
                 asyncio.run(again())
         asyncio.run(kv.close())
@@ -390,7 +390,7 @@ async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> No
     kv = kvclient.connect(uri)
     with pytest.raises(errors.Unavailable):
         await kv.open()
-    opening = asyncio.create_task(kv.open(timeout=60))
+    opening = asyncio.create_task(kv.open(wait_timeout=60))
     await asyncio.sleep(0)
     async with cluster:
         await opening
@@ -411,7 +411,7 @@ async def test_client_that_nobody_closed_is_collected_with_a_warning(
     """One client a request, never closed: its connections go with it."""
     kv = kvclient.connect(cluster.uri)
     await kv.put("k", "v")
-    channels = [connection.channel for connection in kv._pool.connections.values()]
+    channels = [connection.channel for connection in kv._context.executor.pool.connections.values()]
     with pytest.warns(ResourceWarning, match="was not closed: use `with`, or call close"):
         del kv
     async with asyncio.timeout(10):

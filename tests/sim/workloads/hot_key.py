@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 
-from kvclient import AsyncTransaction
+from kvclient import AsyncOptimisticTransaction
 from kvnode.errors import KvnodeError
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
+from tests.support.values import bytes_of
 
 CLIENTS = 5
 TIME_S = 2.0
@@ -38,8 +39,8 @@ async def _count(world: World, name: str) -> int:
     count = 0
     until = world.loop.time() + TIME_S
 
-    async def body(t: AsyncTransaction) -> None:
-        number = int(await t.get(KEY) or 0)
+    async def body(t: AsyncOptimisticTransaction) -> None:
+        number = int(bytes_of(await t.get(KEY)) or 0)
         t.put(b"note of " + name.encode(), b"%d" % number)
         t.put(KEY, b"%d" % (number + 1))
 

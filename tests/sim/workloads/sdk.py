@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncTransaction, errors
+from kvclient import AsyncOptimisticTransaction, errors
 from kvnode.errors import KvnodeError
 from tests.sim.faults import Faults
 from tests.sim.history import Kind, Operation, Outcome
@@ -21,6 +21,7 @@ from tests.sim.serializability import Seen, Transaction
 from tests.sim.transactions import TransactionWorkload
 from tests.sim.workload import SESSION_KEYS, TIMEOUTS_S, Session, Workload
 from tests.sim.world import World
+from tests.support.values import bytes_of
 
 from .txn import Bank, Counters, Invariant, Transfer
 
@@ -106,7 +107,7 @@ class SdkWorkload:
         """Check that the client can write to the healed cluster within `bound` seconds, then close it."""
         started = self.world.loop.time()
         last = ""
-        router = client.kv._router
+        router = client.kv._context.router
         nodes = self.world.config.cluster.members.items()
         alive = [
             address
@@ -250,7 +251,7 @@ def _to_get_response(value: Any) -> kv_pb2.GetResponse:
 
 # ---- transactions ----------------------------------------------------------------------------------------
 
-Writes = Callable[[AsyncTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
+Writes = Callable[[AsyncOptimisticTransaction], Coroutine[Any, Any, dict[bytes, bytes] | None]]
 
 
 class SdkRecordedClient(SdkClient, RecordedClient):
@@ -278,8 +279,8 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _count(self, counters: Counters) -> None:
         """Increment both counters in one optimistic transaction."""
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes]:
-            first, *others = [_number(await t.get(key)) for key in counters.keys]
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes]:
+            first, *others = [_number(bytes_of(await t.get(key))) for key in counters.keys]
             del others  # The commit validates these reads.
             return {key: self.value(first + 1) for key in counters.keys}
 
@@ -290,9 +291,9 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         giver, taker = self.rng.sample(bank.keys, 2)
         amounts: list[int] = []
 
-        async def body(t: AsyncTransaction) -> dict[bytes, bytes] | None:
-            giver_balance = _number(await t.get(giver))
-            taker_balance = _number(await t.get(taker))
+        async def body(t: AsyncOptimisticTransaction) -> dict[bytes, bytes] | None:
+            giver_balance = _number(bytes_of(await t.get(giver)))
+            taker_balance = _number(bytes_of(await t.get(taker)))
             if giver_balance <= 0:
                 return None
             amounts.append(self.rng.randint(1, giver_balance))
@@ -310,16 +311,16 @@ class SdkRecordedClient(SdkClient, RecordedClient):
     async def _in_transaction(self, writes: Writes, note: Callable[[Transaction, bytes], None]) -> None:
         """Run `writes` in an optimistic transaction, and call `note` for each attempt that has writes."""
         timeout = self.rng.choice((0.5, 2.0, 5.0))
-        attempts: list[tuple[Transaction, AsyncTransaction]] = []
+        attempts: list[tuple[Transaction, AsyncOptimisticTransaction]] = []
 
-        async def body(t: AsyncTransaction) -> None:
+        async def body(t: AsyncOptimisticTransaction) -> None:
             self._fail_previous_attempt(attempts)
             wanted = await writes(t)
             if wanted is None:
                 return
             for key, value in wanted.items():
                 t.put(key, value)
-            expected = {key: revision for key, (_, revision) in t._read.items()}
+            expected = {key: found.revision if found else 0 for key, found in t._read.items()}
             record = self.transactions.invoke(self.name, dict(wanted), {}, expected)
             attempts.append((record, t))
             note(record, list(wanted)[-1])
@@ -336,11 +337,14 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         assert transaction.result is not None
         puts = transaction.result.results
         revisions = {key: result.revision for key, result in zip(record.then, puts, strict=True)}  # type: ignore[union-attr]
-        reads = {key: Seen(value, revision) for key, (value, revision) in transaction._read.items()}
+        reads = {
+            key: Seen(bytes_of(found), found.revision if found else 0)
+            for key, found in transaction._read.items()
+        }
         self.transactions.ok(record, reads, revisions)
         self._note(record)
 
-    def _fail_previous_attempt(self, attempts: list[tuple[Transaction, AsyncTransaction]]) -> None:
+    def _fail_previous_attempt(self, attempts: list[tuple[Transaction, AsyncOptimisticTransaction]]) -> None:
         """Record the previous attempt as failed. The body is rerun only after a conflict."""
         if attempts and attempts[-1][0].outcome is Outcome.PENDING:
             self.world.counts["SDK transactions run again"] += 1
