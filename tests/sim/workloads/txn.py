@@ -256,7 +256,7 @@ class OnCall(Invariant):
         """Check that each pair has a doctor on call."""
         numbers = [number_in(state[key]) for key in self.keys]
         alone = [place for place in range(0, len(numbers), 2) if numbers[place] + numbers[place + 1] < 1]
-        return f"nobody is on call in pairs {alone} of {numbers}" if alone else ""
+        return f"no doctor is on call in pairs {alone} of {numbers}" if alone else ""
 
 
 class Counters(Invariant):

@@ -299,7 +299,7 @@ def test_entries_after_matching_snapshot_survive_restart() -> None:
 
 
 def test_no_staleness_bound_until_leader_commits_in_its_term() -> None:
-    """Until then, the leader's commit index may be lower than what the previous leader acknowledged."""
+    """A new leader's commit index may be lower than what the previous leader acknowledged."""
     cluster = PureCluster(3)
     cluster.time = 10.0
     cluster.start_all()
@@ -363,7 +363,7 @@ def test_leader_with_slow_disk_reports_staleness_of_applied_state() -> None:
 
 
 def test_no_staleness_bound_until_leader_applies_earlier_terms() -> None:
-    """Until the entries are applied, the leader's state may lack writes that the old leader acknowledged."""
+    """A new leader's applied state may still lack writes that the old leader acknowledged."""
     cluster = cluster_with_leader()
     replica = cluster.nodes["1"].replica
     assert replica.staleness(cluster.now("1")) is not None
