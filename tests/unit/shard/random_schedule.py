@@ -50,7 +50,7 @@ class Schedule(PureCluster):
         nodes = rng.choice((3, 3, 5))
         retained = rng.choice((0, 2, 4096))
         super().__init__(nodes, seed, RaftSettings(leader_lease=rng.random() < 0.4), retained)
-        self.rng = rng
+        self.event_rng = rng
         self.drifts = rng.random() < 0.5
         for node in self.nodes.values():
             node.offset = rng.uniform(0, 1000)
@@ -220,7 +220,7 @@ class Schedule(PureCluster):
 
     def step(self) -> None:
         """Run one random event."""
-        rng = self.rng
+        rng = self.event_rng
         self.time += rng.random() * self.pace
         actions: tuple[tuple[float, Callable[[], None]], ...] = (
             (0.38, self._deliver),
@@ -251,19 +251,19 @@ class Schedule(PureCluster):
         self.history.append(f"{self.time:.3f} {what}")
 
     def _random_node(self) -> PureNode:
-        return self.nodes[self.rng.choice(self.names)]
+        return self.nodes[self.event_rng.choice(self.names)]
 
     def _token(self) -> int:
         self._tokens += 1
         return self._tokens
 
     def _deliver(self) -> None:
-        for _ in range(self.rng.choice((1, 2, 4, 8))):
+        for _ in range(self.event_rng.choice((1, 2, 4, 8))):
             if self.network:
                 self._deliver_one()
 
     def _deliver_one(self) -> None:
-        rng = self.rng
+        rng = self.event_rng
         at = rng.randrange(len(self.network)) if rng.random() < self.reordering else 0
         message = self.network[at]
         if (message.source, message.to) in self.cut or rng.random() < self.loss:
@@ -276,13 +276,13 @@ class Schedule(PureCluster):
     def _write_some(self) -> None:
         node = self._random_node()
         if node.up and node.pending:
-            count = self.rng.choice((1, 100, 100))
+            count = self.event_rng.choice((1, 100, 100))
             self._record(f"durable {node.name} {count}")
             self.durable(node.name, count)
 
     def _tick_some(self) -> None:
         for name in self.names:
-            if self.nodes[name].up and self.rng.random() < 0.7:
+            if self.nodes[name].up and self.event_rng.random() < 0.7:
                 self.tick(name)
 
     def _beat_some(self) -> None:
@@ -292,22 +292,26 @@ class Schedule(PureCluster):
 
     def _client(self) -> None:
         leaders = self.leaders()
-        name = self.rng.choice(leaders) if leaders and self.rng.random() < 0.9 else self._random_node().name
+        name = (
+            self.event_rng.choice(leaders)
+            if leaders and self.event_rng.random() < 0.9
+            else self._random_node().name
+        )
         if not self.nodes[name].up:
             return
         token = self._token()
-        if self.rng.random() < 0.35:
+        if self.event_rng.random() < 0.35:
             self.reads[token] = max((revision for _, revision, _ in self.acknowledged), default=0)
             self._record(f"read {name} #{token}")
             self.read(name, token)
             return
-        key = self.rng.choice(KEYS)
-        if self.rng.random() < 0.3:
+        key = self.event_rng.choice(KEYS)
+        if self.event_rng.random() < 0.3:
             command = replication_pb2.Command(delete=DeleteCommand(key=key))
         else:
             command = replication_pb2.Command(put=PutCommand(key=key, value=b"%d" % token))
-            if self.rng.random() < 0.2:
-                command.put.if_revision = self.rng.choice((0, len(self.committed)))
+            if self.event_rng.random() < 0.2:
+                command.put.if_revision = self.event_rng.choice((0, len(self.committed)))
         self.proposed[token] = (command.put.key + command.put.value) or command.delete.key
         self._record(f"propose {name} #{token}")
         self.propose(name, command, token)
@@ -315,9 +319,9 @@ class Schedule(PureCluster):
     def _eventual(self) -> None:
         node = self._random_node()
         if node.up:
-            value = None if self.rng.random() < 0.3 else b"e"
+            value = None if self.event_rng.random() < 0.3 else b"e"
             self._record(f"accept {node.name}")
-            self.accept(node.name, self.rng.choice(KEYS), value, self._token())
+            self.accept(node.name, self.event_rng.choice(KEYS), value, self._token())
 
     def _spread_some(self) -> None:
         self.spread(self._random_node().name)
@@ -325,12 +329,12 @@ class Schedule(PureCluster):
     def _flush_some(self) -> None:
         node = self._random_node()
         self._record(f"flush {node.name}")
-        self.flush(node.name, cut=self.rng.random() < 0.8)
+        self.flush(node.name, cut=self.event_rng.random() < 0.8)
 
     def _crash_some(self) -> None:
         node = self._random_node()
         if node.up:
-            written = self.rng.randrange(len(node.pending) + 1)
+            written = self.event_rng.randrange(len(node.pending) + 1)
             self._record(f"crash {node.name} after {written} writes")
             self.crash(node.name, written)
 
@@ -341,7 +345,7 @@ class Schedule(PureCluster):
             self.start(node.name)
 
     def _rare_event(self) -> None:
-        rng = self.rng
+        rng = self.event_rng
         node = self._random_node()
         what = rng.randrange(6)
         if what == 0:
