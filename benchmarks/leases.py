@@ -150,7 +150,7 @@ async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
             sent[key := b"late/%d/%d" % (writer, number)] = time.monotonic()
             await asyncio.gather(kv.put(key, "v", ttl=1), asyncio.sleep(0.04))
 
-    async with kv.watch(prefix="late/", only="delete") as ends:
+    async with kv.watch(prefix="late/", kinds="delete") as ends:
         work = asyncio.gather(
             asyncio.to_thread(system.load, PUT_STRONG, 32, 1, 12, 64), *map(write, range(8))
         )

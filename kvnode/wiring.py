@@ -8,7 +8,6 @@ when it is called. No constructor calls such a lambda.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -65,7 +64,6 @@ from kvnode.runtime.shard_gc import ShardGc
 from kvnode.runtime.space import Space
 from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
 from kvnode.storage import data_format
-from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.wal import Wal
@@ -108,8 +106,6 @@ def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> t
     recovered = replay(env.watch_replay(wal.recover()))
     cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
     identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
-    with suppress(OutOfSpace):  # A later start tries again.
-        env.store.add_checksums()
     me = Origin(identity.node, identity.incarnation)
     clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
     shard_map = ShardMap.of(cluster_map)
@@ -170,7 +166,7 @@ def build_storage(
         on_space_wanted=lambda: flusher.on_space_wanted(),
         on_watched=lambda shard: watches().on_watched(shard),
         on_settled=core.tracer.on_settled,
-        on_disk_moves_again=core.tracer.on_disk_moves_again,
+        on_disk_stall_ended=core.tracer.on_disk_moves_again,
     )
     event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
     space = Space(
@@ -294,7 +290,7 @@ def build_peers(
         transport=transport,
         replicate_interval=config.eventual.replicate_interval_ms / 1000,
         times=times,
-        on_held=lambda shard: serving().local.on_held(shard),
+        on_peer_stored=lambda shard: serving().local.on_held(shard),
         on_replicated=core.tracer.on_replicated,
     )
     outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
@@ -349,7 +345,7 @@ def _build_headers(
         cluster_map=core.first_map,
         clock=core.clock.now,
         observe=core.clock.observe,
-        lives=incarnations,
+        incarnations=incarnations,
         check_start=lambda peer, boot_id, address: membership().addresses.check_start(peer, boot_id, address),
     )
 
@@ -432,13 +428,13 @@ def build_serving(
     )
     router = Router(me, core.shard_map, local, transport, detector.routable)
     push_after = config.transactions.push_after_ms / 1000
-    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, transport, now, push_after, env.rng, recorder)
+    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, local, transport, now, push_after, env.rng, recorder)
     calls = RpcInstrumentation(recorder, env.telemetry.tracing)
     watches = WatchManager(
         router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
     )
     lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
-    leases = LeaseRouter(router, lessor, storage.space, config.clock.drift_max)
+    leases = LeaseRouter(router, local, lessor, storage.space, config.clock.drift_max)
     admission = AdmissionController(me, waiting_per_user_max)
     participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
     return Serving(
@@ -463,7 +459,17 @@ def build_serving(
             rng=env.rng,
         ),
         calls=calls,
-        kv=KvService(router, RangeRouter(router), two_phase.router, leases, watches, calls, admission),
+        kv=KvService(
+            router,
+            local,
+            proposer,
+            RangeRouter(router, local),
+            two_phase.router,
+            leases,
+            watches,
+            calls,
+            admission,
+        ),
     )
 
 
@@ -508,7 +514,7 @@ def build_membership(
         leaders=leaders,
         wall_ms=env.wall_ms,
         refusing=lambda: heartbeats.refusing,
-        prepare_level=partial(data_format.raise_to, env.disk),
+        prepare_version=partial(data_format.raise_to, env.disk),
         on_map=on_map,
     )
     return Membership(

@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
-from kvclient._auth_channel import LOOK_INTERVAL_S
+from kvcommon.auth_channel import LOOK_INTERVAL_S
 from kvcommon.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -82,7 +82,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                     await after.progress(delay_s=LOOK_INTERVAL_S)
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await health.read()
-                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.key)
+                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.private_key)
                 await await_line(cluster, ["n1"], "tls.key is not the key", wrong_key)
             await kv.put("last", "1")
             assert (await changes.next(20)).key == b"last"
@@ -99,8 +99,8 @@ def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) 
         with blocking_channel(
             cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")
         ) as channel:
-            with pytest.raises(grpc.RpcError, match="no member of the cluster"):
+            with pytest.raises(grpc.RpcError, match="not a member of the cluster"):
                 kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
             later = members_pb2.IntroduceRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
-            with pytest.raises(grpc.RpcError, match="is no member"):
+            with pytest.raises(grpc.RpcError, match="is not a member"):
                 members_pb2_grpc.MembersStub(channel).Introduce(later, timeout=10)

@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvclient import Consistency, OperationState
+from kvclient import Consistency, WriteState
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -86,7 +86,7 @@ async def test_many_thousand_writes_started_at_once_all_succeed(cluster: Playgro
     """The client queues what the cluster cannot take yet. Afterwards the keys are deleted together."""
     async with harness.connect(cluster) as client:
         written = await asyncio.gather(*(client.put(f"many/{number}", "x") for number in range(10_000)))
-        assert len(written) == 10_000 == await client.delete(prefix="many/")
+        assert len(written) == 10_000 == await client.delete_prefix("many/")
 
 
 async def _put_all(client: kvclient.AsyncClient, keys: list[bytes]) -> list[object]:
@@ -124,10 +124,10 @@ async def test_eventual_operations_converge_into_the_one_history(client: kvclien
     assert written.operation_id
 
     async def applied() -> bool:
-        return (await client.operation(written.operation_id)).state is OperationState.APPLIED
+        return (await client.write_status(written.operation_id)).state is WriteState.APPLIED
 
     await harness.until_async(applied)
-    fate = await client.operation(written.operation_id)
+    fate = await client.write_status(written.operation_id)
     found = await client.get("eventual/a")
     assert found is not None
     assert (found.value, found.revision, fate.key) == (b"1", fate.revision, b"eventual/a")
@@ -225,7 +225,7 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
                         lost.put("again", "x", consistency="eventual"),
                     ):
                         with pytest.raises(
-                            kvclient.errors.SessionLost, match="begin a new session"
+                            kvclient.errors.SessionInvalid, match="start a new session"
                         ) as refused:
                             await operation
                         assert refused.value.definite
@@ -364,7 +364,7 @@ def test_grpcurl_with_a_mistake_gets_the_field_and_the_reason(cluster: Playgroun
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode != 0
     assert "InvalidArgument" in done.stderr
-    assert "key: empty" in done.stderr
+    assert "key: must not be empty" in done.stderr
     assert "BadRequest" in done.stderr
 
 

@@ -1,7 +1,8 @@
-"""The load of an endurance run: a fixed set of keys, and a steady stream of unique keys, leases, locks, watches and clients.
+"""The load of an endurance run: fixed keys and a stream of new keys, leases, locks, watches and clients.
 
-The load is a process of its own and keeps no history, so any growth of that process is the SDK's. Its argument is the directory
-of a cluster. When its standard input closes, it checks the data, and exits with 1 if it has found anything broken.
+The load runs in its own process and keeps no history, so any growth of that process comes from the SDK. Its
+argument is the directory of a cluster. When its standard input closes, it checks the data and exits with 1 if
+any check has failed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ WAIT_S = 5.0
 PROGRESS_INTERVAL_S = 60.0
 
 Step = Callable[[int], Awaitable[None]]
-"""One unit of work. Its argument is a number that no other step gets, from which it makes unique names."""
+"""One unit of work. Its argument is a unique number from which it derives unique names."""
 
 
 class MixedLoad:
@@ -63,20 +64,20 @@ class MixedLoad:
             self._new_client: 0.5,
             self._blocking_client: 0.5,
         }
-        """The most steps per second of each kind. Steps of one kind do not overlap, so a slow cluster gets fewer."""
+        """The maximum steps per second of each kind. A slow cluster gets fewer, as steps do not overlap."""
 
     async def prepare(self) -> None:
         """Create the accounts between which the transactions transfer."""
-        await self._kv.txn().then(*(Put(key, str(BALANCE)) for key in ACCOUNT_KEYS)).run(timeout=30)
+        await self._kv.txn().then(*(Put(key, str(BALANCE)) for key in ACCOUNT_KEYS)).commit(timeout=30)
 
-    async def run(self, over: asyncio.Event) -> None:
-        """Run all steps, one long watch and one mirror until `over` is set."""
+    async def run(self, stop: asyncio.Event) -> None:
+        """Run all steps, one long watch and one mirror until `stop` is set."""
         async with self._kv.mirror("expiring/", timeout=30), asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow(over))
+            tasks.create_task(self._follow(stop))
             progress = tasks.create_task(self._print_progress())
             for step, rate in self.rates.items():
-                tasks.create_task(self._repeat(step, rate, over))
-            await over.wait()
+                tasks.create_task(self._repeat(step, rate, stop))
+            await stop.wait()
             progress.cancel()
 
     async def verify(self) -> None:
@@ -99,8 +100,8 @@ class MixedLoad:
 
         await harness.until_async(all_expired, 120, "the expiry of all short-lived keys")
 
-    async def _repeat(self, step: Step, rate: float, over: asyncio.Event) -> None:
-        while not over.is_set():
+    async def _repeat(self, step: Step, rate: float, stop: asyncio.Event) -> None:
+        while not stop.is_set():
             began = time.monotonic()
             try:
                 await step(next(self._numbers))
@@ -109,10 +110,10 @@ class MixedLoad:
                 self.failed[f"{_name(step)}: {type(error).__name__}"] += 1
             await asyncio.sleep(began + 1 / rate - time.monotonic())
 
-    async def _follow(self, over: asyncio.Event) -> None:
-        async with self._kv.watch(prefix="", previous=True, timeout=30) as changes:
-            while not over.is_set():
-                await changes.next(timeout=1)
+    async def _follow(self, stop: asyncio.Event) -> None:
+        async with self._kv.watch(prefix="", with_previous=True, timeout=30) as changes:
+            while not stop.is_set():
+                await changes.next(wait_timeout=1)
 
     async def _print_progress(self) -> None:
         while True:
@@ -122,14 +123,15 @@ class MixedLoad:
 
     def _report(self, text: str) -> None:
         self.findings += 1
-        print(f"BROKEN: {text}", flush=True)
+        print(f"FAILED: {text}", flush=True)
 
     def _check(self, key: str, acknowledged: int, text: str | None) -> None:
         if int((text or "0").split()[0]) < acknowledged:
             self._report(f"{key} holds {text!r:.20}, although write {acknowledged} was acknowledged")
 
     async def _strong_write(self, number: int) -> None:
-        # A write with an unknown outcome may take effect after a later one. The comparison keeps it from undoing that one.
+        # A write with an unknown outcome may take effect after a later one. The comparison keeps it from
+        # overwriting the later write.
         key = f"strong/{random.randrange(KEYS)}"
         old = await self._kv.get(key)
         await self._kv.put(key, f"{number} {PADDING}", if_revision=old.revision if old else 0)
@@ -155,10 +157,10 @@ class MixedLoad:
 
     async def _transfer(self, number: int) -> None:
         source, target = random.sample(ACCOUNT_KEYS, 2)
-        await self._kv.txn().then(Increment(source, -1), Increment(target, 1)).run()
+        await self._kv.txn().then(Increment(source, -1), Increment(target, 1)).commit()
 
     async def _interactive_transaction(self, number: int) -> None:
-        async def body(transaction: kvclient.AsyncTransaction) -> None:
+        async def body(transaction: kvclient.AsyncOptimisticTransaction) -> None:
             await transaction.get(random.choice(ACCOUNT_KEYS))
             await transaction.get(f"absent/{number}")
             transaction.put(f"expiring/transaction/{number}", "", ttl=TTL_S)
@@ -184,7 +186,7 @@ class MixedLoad:
     async def _lock(self, number: int) -> None:
         async def hold(timeout: float) -> None:
             with suppress(kvclient.LockTimeout):
-                async with self._kv.lock(f"job-{number}", ttl=TTL_S, timeout=timeout, on_loss="tell"):
+                async with self._kv.lock(f"job-{number}", ttl=TTL_S, wait_timeout=timeout, on_loss="notify"):
                     await asyncio.sleep(0.05)
 
         # Two contenders queue, and the third only tries.
@@ -197,21 +199,23 @@ class MixedLoad:
         watch = self._kv.watch(key) if random.random() < 0.5 else self._kv.watch(prefix=key, snapshot=True)
         async with watch as changes:
             await self._kv.put(key, "", ttl=TTL_S)
-            await changes.next(timeout=WAIT_S)
+            await changes.next(wait_timeout=WAIT_S)
 
     async def _new_client(self, number: int) -> None:
         async with harness.connect(self._cluster) as kv:
-            await kv.watch(
-                f"expiring/client/{number}"
-            ).__aenter__()  # Closing the client must end this watch.
+            # Closing the client must end this watch.
+            await kv.watch(f"expiring/client/{number}").__aenter__()
             await kv.put(f"expiring/client/{number}", "", ttl=TTL_S)
 
     async def _blocking_client(self, number: int) -> None:
         def work() -> None:
             key = f"expiring/blocking/{number}"
-            with self._blocking.watch(key) as changes, self._blocking.lock(key, ttl=TTL_S, timeout=WAIT_S):
+            with (
+                self._blocking.watch(key) as changes,
+                self._blocking.lock(key, ttl=TTL_S, wait_timeout=WAIT_S),
+            ):
                 self._blocking.put(key, "", ttl=TTL_S)
-                changes.next(timeout=WAIT_S)
+                changes.next(wait_timeout=WAIT_S)
 
         await asyncio.to_thread(work)
 
@@ -222,14 +226,14 @@ def _name(step: Step) -> str:
 
 async def main(cluster: Playground) -> int:
     """Run the load until standard input closes, check the data, and return the exit code."""
-    over = asyncio.Event()
+    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_reader(sys.stdin, over.set)
+    loop.add_reader(sys.stdin, stop.set)
     with harness.connect_sync(cluster) as blocking:
         async with harness.connect(cluster) as kv:
             load = MixedLoad(cluster, kv, blocking)
             await load.prepare()
-            await load.run(over)
+            await load.run(stop)
             loop.remove_reader(sys.stdin)
             print(
                 f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}",

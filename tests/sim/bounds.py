@@ -1,6 +1,6 @@
-"""The server's bounds, made small: what takes days or thousands of clients to reach happens within a run of seconds.
+"""Shrinks the server's limits, so that a short run reaches states that normally take days or many clients.
 
-Owns: which bounds, and how small. Never: differs between the nodes of a run; replicas must agree on what they forget.
+All nodes of a run get the same limits, because replicas must agree on what they evict.
 """
 
 from __future__ import annotations
@@ -30,15 +30,15 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "TRANSACTIONS_COORDINATED_MAX", (4, 16)),
     (limits, "WATCH_PAGE_EVENTS_MAX", (1, 1, 3)),
     (subscription, "CREDIT", (4 * 1024, 32 * 1024)),
-    (watcher, "LOOKS_MAX", (1, 8)),
-    (scan, "LOOKS_MAX", (2, 8)),
+    (watcher, "EXAMINED_PER_BATCH_MAX", (1, 8)),
+    (scan, "EXAMINED_PER_BATCH_MAX", (2, 8)),
     (limits, "EXPIRE_MAX", (2, 4)),
 )
 
 
 @contextmanager
 def small_bounds(rng: random.Random) -> Iterator[None]:
-    """Makes some of them small, in half of the runs, while it lasts."""
+    """In half of the runs, shrink a random subset of the limits for the duration of the block."""
     share = rng.choice((0.0, 0.5))
     before = [(module, name, getattr(module, name)) for module, name, _ in SMALL]
     try:

@@ -1,10 +1,8 @@
-"""A client as an SDK makes it: every strong write has a name, and is asked again, elsewhere, until it is answered.
+"""A minimal simulated client that retries strong writes under one request id, as the SDK does.
 
-Owns: the names of requests, what has been acknowledged, and what may be concluded from several attempts (two_phase_commit.md,
-"Exactly once"). Never: gives a request a new name while an earlier attempt may have been executed under the old one.
-
-Now and then an attempt is sent twice at once, to two nodes, or once more long after it was answered: whoever gets an answer
-gets the same one.
+The client never gives a write a new request id while an earlier attempt may have been executed under the old
+one (two_phase_commit.md, "Exactly once"). It sometimes sends an attempt to two nodes at once, or again long
+after the response, and checks that all responses are equal.
 """
 
 from __future__ import annotations
@@ -29,16 +27,16 @@ from .world import World
 
 
 @dataclass
-class _Naming:
-    """Whose writes these are, as far as the servers know."""
+class _RequestIds:
+    """The client id and the sequence numbers from which request ids are built."""
 
     session: bytes
     sequence: int = 0
-    under_way: dict[int, None] = field(default_factory=dict)
+    in_flight: dict[int, None] = field(default_factory=dict)
 
 
 class Client:
-    """Asks, and asks again. Errors are `KvnodeError`s, of which `definite` says what may be concluded."""
+    """Sends requests and retries them. Errors are `KvnodeError`s, which are `definite` or ambiguous."""
 
     def __init__(self, world: World, name: str, rng: random.Random) -> None:
         self.world = world
@@ -46,29 +44,29 @@ class Client:
         self.rng = rng
         self.endpoint = world.network.endpoint(name)
         self.home = rng.choice(list(world.nodes))
-        self._naming = _Naming(rng.randbytes(16))
+        self._request_ids = _RequestIds(rng.randbytes(16))
         self._clock = 0
 
     def move(self) -> str:
-        """Another node to ask, perhaps."""
+        """Pick a random node for the next requests, and return its name."""
         self.home = self.rng.choice(list(self.world.nodes))
         return self.home
 
     async def ask(self, request: Any, timeout: float, attempts: int = 1) -> Any:
-        """Asks without a name: several times only what changes nothing."""
+        """Send a request without a request id. Use more than one attempt only for idempotent requests."""
         for attempt in range(attempts):
             (answer,) = await self._attempt(request, timeout, 1)
             if not isinstance(answer, Exception):
-                return self._heard(answer)
+                return self._observe_clock(answer)
             if attempt + 1 < attempts:
                 await self._back_off()
-        raise _refusal(answer)
+        raise _final_error(answer)
 
     async def write(self, request: Any, timeout: float, attempts: int = 1) -> Any:
-        """Asks for a strong put, delete or transaction, which is executed once at most."""
-        naming = self._naming
-        doubt = ""
-        name = self._name(naming, self._clock)
+        """Send a strong put, delete or transaction with a request id, so that it is executed at most once."""
+        ids = self._request_ids
+        ambiguous_error = ""
+        name = self._next_id(ids, self._clock)
         for attempt in range(attempts):
             request.request.CopyFrom(name)
             answers = await self._attempt(request, timeout, 2 if self.rng.random() < 0.1 else 1)
@@ -81,32 +79,34 @@ class Client:
                 self._check_same(request, executed)
                 if self.rng.random() < 0.1:
                     self.world.loop.create_task(
-                        self._straggle(request, executed[0]), name=f"{self.name}: straggler"
+                        self._send_late_duplicate(request, executed[0]), name=f"{self.name}: straggler"
                     )
-                naming.under_way.pop(name.sequence)
+                ids.in_flight.pop(name.sequence)
                 if isinstance(executed[0], CompareFailed):
                     raise executed[0]
-                return self._heard(executed[0])
-            doubt = next((f"{answer!r}" for answer in answers if not _is_definite(answer)), doubt)
+                return self._observe_clock(executed[0])
+            ambiguous_error = next(
+                (f"{answer!r}" for answer in answers if not _is_definite(answer)), ambiguous_error
+            )
             expired = next((answer for answer in answers if isinstance(answer, SessionExpired)), None)
             if expired is not None:
-                if doubt:
+                if ambiguous_error:
                     break
-                naming.under_way.pop(name.sequence)
-                naming = self._naming = _Naming(self.rng.randbytes(16))
-                name = self._name(naming, int(expired.metadata["clock"]))
-                self.world.counts["requests named anew"] += 1
+                ids.in_flight.pop(name.sequence)
+                ids = self._request_ids = _RequestIds(self.rng.randbytes(16))
+                name = self._next_id(ids, int(expired.metadata["clock"]))
+                self.world.counts["request ids renewed"] += 1
             if attempt + 1 < attempts:
                 await self._back_off()
-        naming.under_way.pop(name.sequence)
-        raise OutcomeUnknown(doubt) if doubt else _refusal(answers[0])
+        ids.in_flight.pop(name.sequence)
+        raise OutcomeUnknown(ambiguous_error) if ambiguous_error else _final_error(answers[0])
 
-    def _name(self, naming: _Naming, started: int) -> kv_pb2.RequestId:
-        naming.sequence += 1
-        naming.under_way[naming.sequence] = None
-        acknowledged = min(naming.under_way) - 1
+    def _next_id(self, ids: _RequestIds, started: int) -> kv_pb2.RequestId:
+        ids.sequence += 1
+        ids.in_flight[ids.sequence] = None
+        acknowledged = min(ids.in_flight) - 1
         return kv_pb2.RequestId(
-            session=naming.session, sequence=naming.sequence, acknowledged=acknowledged, started=started
+            session=ids.session, sequence=ids.sequence, acknowledged=acknowledged, started=started
         )
 
     async def _attempt(self, request: Any, timeout: float, copies: int) -> list[Any]:
@@ -115,13 +115,13 @@ class Client:
         answers = await asyncio.gather(*calls, return_exceptions=True)
         for answer in answers:
             if isinstance(answer, InvalidRequest):
-                self.world.violate("what clients ask is valid", f"{self.name}: {answer}: {request}")
+                self.world.violate("client requests are valid", f"{self.name}: {answer}: {request}")
             if isinstance(answer, BaseException) and not isinstance(answer, (KvnodeError, PeerUnreachable)):
                 raise answer
         return answers
 
-    async def _straggle(self, request: Any, answer: Any) -> None:
-        """A copy that was long on its way: it changes nothing any more."""
+    async def _send_late_duplicate(self, request: Any, answer: Any) -> None:
+        """Send a delayed duplicate of a completed request, and check that it gets the original response."""
         await self.world.sleep(self.rng.uniform(0.0, 3.0))
         (late,) = await self._attempt(request, 2.0, 1)
         if isinstance(late, CompareFailed) or not isinstance(late, Exception):
@@ -134,7 +134,7 @@ class Client:
         if self.rng.random() < 0.5:
             self.move()
 
-    def _heard(self, response: Any) -> Any:
+    def _observe_clock(self, response: Any) -> Any:
         served = (
             response.served
             if hasattr(response.served, "hlc")
@@ -144,11 +144,11 @@ class Client:
         return response
 
     def _check_same(self, request: Any, answers: list[Any]) -> None:
-        told = [_told(answer) for answer in answers]
-        if any(other != told[0] for other in told):
+        results = [_comparable(answer) for answer in answers]
+        if any(other != results[0] for other in results):
             name = f"{request.request.session.hex()[:8]}.{request.request.sequence}"
             self.world.violate(
-                "one request, one answer", f"{self.name}: {name}, {type(request).__name__}: {told}"
+                "retries get the same response", f"{self.name}: {name}, {type(request).__name__}: {results}"
             )
 
 
@@ -156,15 +156,15 @@ def _is_definite(answer: Any) -> bool:
     return answer.refused if isinstance(answer, PeerUnreachable) else answer.definite
 
 
-def _refusal(answer: KvnodeError | PeerUnreachable) -> KvnodeError:
-    """What an application is told of its last attempt."""
+def _final_error(answer: KvnodeError | PeerUnreachable) -> KvnodeError:
+    """Return the error that an application sees after its last attempt."""
     if isinstance(answer, KvnodeError):
         return answer
     return Unavailable(str(answer)) if answer.refused else OutcomeUnknown(str(answer))
 
 
-def _told(answer: Any) -> Any:
-    """What must be the same in all answers to one request."""
+def _comparable(answer: Any) -> Any:
+    """Return the parts that must be equal in all responses to one request."""
     if isinstance(answer, CompareFailed):
         return "compare failed", answer.metadata["revision"]
     if isinstance(answer, kv_pb2.TxnResponse):

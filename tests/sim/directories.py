@@ -1,7 +1,7 @@
-"""What people do to data directories: wipe them, and bring old copies back.
+"""Operator mistakes with data directories: wiping one, and restoring a stale copy.
 
-Owns: when which directory is wiped or copied, and that what cannot be survived does not happen: somebody who knows the cluster
-stays as soon as there is anything to lose. Never: decides what the nodes make of it.
+The faults stay survivable. Once the cluster has data, at least one node that knows the cluster keeps its
+directory.
 """
 
 from __future__ import annotations
@@ -18,53 +18,53 @@ if TYPE_CHECKING:
     from .machine import SimNode
     from .world import World
 
-MISSED_S = 10.0
-"""How long an old copy waits for its chance."""
+RESTORE_WAIT_S = 10.0
+"""The time to wait for the conditions under which a stale copy may be restored."""
 COPIED_FROM = 3
-"""Members that it takes: where one node decides alone, nobody can tell it in time that its data are old."""
+"""The minimum cluster size for stale copies. A node that is a quorum alone cannot be warned in time."""
 
 
 class Directory(NamedTuple):
-    """A copied data directory."""
+    """A copy of a data directory."""
 
     files: dict[str, bytes]
     rows: dict[Shard, list[tuple[bytes, bytes | None]]]
     durable: DurableNode
     uid: str
     starts: int
-    """How often its node had been started."""
+    """The node's incarnation when the copy was taken."""
 
 
 class Directories:
-    """Of one run."""
+    """Injects the data directory faults of one run."""
 
     def __init__(self, world: World, is_running: Callable[[], bool]) -> None:
-        """`is_running`: whether things still go wrong."""
+        """`is_running` returns True during the fault phase."""
         self.world = world
         self._is_running = is_running
         self._rng = world.loop.random("directories")
         self._copy_of: tuple[SimNode, Directory] | None = None
         self._wipes_max = self._rng.choice((1, 1, 2, len(world.nodes)))
         self._wiped = 0
-        """Directories that knew the cluster."""
+        """The number of wiped directories that belonged to the cluster."""
 
     def actions(self) -> dict[str, Callable[[SimNode], Awaitable[None]]]:
-        """What they do, by the names of `faults`."""
+        """Return the faults by name."""
         return {"disk wiped": self._wipe, "old copy": self.copy}
 
     def _later(self, sim: SimNode, low: float, high: float) -> None:
         self.world.outside(self._rng.uniform(low, high), lambda: sim.start() if self._is_running() else None)
 
     def _others(self, sim: SimNode) -> Iterable[SimNode]:
-        """Who has another directory that is as it should be."""
+        """Return the other nodes whose data directories are intact."""
         return [other for other in self.world.nodes.values() if other is not sim and not other.lost]
 
     async def _wipe(self, sim: SimNode) -> None:
-        """An empty disk in place of the old one, at any time: before there is a cluster, too."""
+        """Replace the node's disk with an empty one. This may also happen before bootstrap."""
         if sim.lost:
             return
-        is_at_stake = bool(self.world.witness.hashes)
-        if is_at_stake and (
+        has_data = bool(self.world.witness.hashes)
+        if has_data and (
             self._wiped >= self._wipes_max or not any(other.has_joined for other in self._others(sim))
         ):
             return
@@ -73,12 +73,12 @@ class Directories:
             self.world.counts["directories wiped"] += 1
             sim.lose_disk()
         else:
-            sim.kill("its disk, which knew no cluster, is replaced")
+            sim.kill("its disk is replaced before it has joined")
             sim.new_disk()
         self._later(sim, 0.01, 3.0)
 
     async def copy(self, sim: SimNode) -> None:
-        """The node is stopped, and its directory copied; it goes on with the original."""
+        """Kill the node, copy its data directory, and restart it on the original."""
         if self._copy_of is not None or sim.lost or sim.node is None or len(self.world.nodes) < COPIED_FROM:
             return
         identity = sim.node.core.identity
@@ -95,13 +95,14 @@ class Directories:
             self.world.loop.create_task(self.bring_copy_back(self._is_running), name=f"copy of {sim.name}")
 
     async def bring_copy_back(self, may_still: Callable[[], bool] = lambda: True) -> None:
-        """The copy takes the original's place as soon as everybody who could be deceived has met a later start of the original,
-        and has written that down."""
+        """Replace the original with the copy, once all other nodes have persisted a later incarnation of the
+        node.
+        """
         if self._copy_of is None:
             return
-        (sim, copy), until, before = self._copy_of, self.world.loop.now + MISSED_S, None
+        (sim, copy), until, before = self._copy_of, self.world.loop.now + RESTORE_WAIT_S, None
         while self.world.loop.now < until and not sim.lost:
-            known = self._who_knows_better(sim, copy)
+            known = self._peers_with_later_incarnation(sim, copy)
             if known is not None and known == before:
                 if may_still():
                     self.world.counts["old copies"] += 1
@@ -111,11 +112,15 @@ class Directories:
             before = known
             await self.world.sleep(1.0)
 
-    def _who_knows_better(self, sim: SimNode, copy: Directory) -> list[tuple[NodeName, int]] | None:
-        """The other nodes, and their lives, if each has met a later start than the copy's last; None: one has not."""
+    def _peers_with_later_incarnation(
+        self, sim: SimNode, copy: Directory
+    ) -> list[tuple[NodeName, int]] | None:
+        """Return the other nodes and their start counts if all know a later incarnation than the copy's, else
+        None.
+        """
         others = self._others(sim)
         for other in others:
-            met = other.node.peers.headers.lives._known.get(copy.uid) if other.node is not None else None
-            if met is None or met.incarnation <= copy.starts:
+            known = other.node.peers.headers.lives._known.get(copy.uid) if other.node is not None else None
+            if known is None or known.incarnation <= copy.starts:
                 return None
         return [(other.name, other.life) for other in others] or None

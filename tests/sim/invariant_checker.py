@@ -1,11 +1,15 @@
-"""The eyes of the checker: what is looked at inside all nodes while they run.
+"""Hooks into every simulated node and checks internal invariants while the node runs.
 
-Owns: what was seen of every shard (states by index, what took effect, who led), and the checks that need no more than that.
-Never: changes anything, so that a run that is looked at and one that is not are the same run.
+The checker only observes, so it does not affect the run. It records each shard's states, writes and leaders,
+and continuously checks these invariants of docs/guarantees.md:
 
-Checked all the time (numbers of docs/guarantees.md): answers leave only behind their records (1); an entry is applied only when
-a majority holds it durably (2); one leader a term; equal state at equal applied index (13); a start finds everything that was
-durable (14). `promises` and `transaction_promises` have what needs a memory of its own.
+- A response is sent only after its records are durable (1).
+- An entry is applied only when it is durable on a majority (2).
+- Each term has at most one leader.
+- Replicas at the same applied index have the same state (13).
+- A restart recovers everything that was durable (14).
+
+It also installs the checks of the `*_invariants` modules, `staleness` and `lock_age`.
 """
 
 from __future__ import annotations
@@ -25,16 +29,16 @@ from kvnode.shard.version import Version, decode_version
 from kvnode.storage.records import EntryRecord
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
-from .durable import shards_left
+from .durable import removed_shards
 from .history import AppliedWrite
-from .leader_invariants import LeaderPromises
-from .limit_invariants import BoundsPromises
+from .leader_invariants import LeaderInvariants
+from .limit_invariants import LimitInvariants
 from .lock_age import LockAge
 from .quorums import could_commit
-from .raft_invariants import Promises
+from .raft_invariants import RaftInvariants
 from .replica_invariants import ReplicaInvariants
 from .staleness import Staleness
-from .txn_invariants import TransactionPromises
+from .txn_invariants import TxnInvariants
 
 if TYPE_CHECKING:
     from kvnode.node import Node
@@ -46,18 +50,18 @@ if TYPE_CHECKING:
 
 
 SKEW: Hlc = CLOCK_SKEW_MS_MAX << 16
-"""A clock that is farther ahead is cut down to this."""
+"""A timestamp that is further ahead than this is clamped."""
 
 
-class Stamped(NamedTuple):
-    """An eventual write's clock: what it said, and what counts."""
+class Timestamps(NamedTuple):
+    """An eventual write's timestamp, as submitted and after clamping."""
 
-    said: Hlc
+    submitted: Hlc
     counted: Hlc
 
 
 class Written(NamedTuple):
-    """A write as a watch must tell it."""
+    """A write as a watch must report it."""
 
     place: Index
     ordinal: int
@@ -69,7 +73,7 @@ class Written(NamedTuple):
 
 
 class InvariantChecker:
-    """Of one run."""
+    """Observes all nodes of one run and reports violations to the world."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -77,40 +81,43 @@ class InvariantChecker:
         self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
         self.written: dict[Shard, list[Written]] = {}
         self.on_written: list[Callable[[Written, int], None]] = []
-        """Listeners, which get each write and its cause when the first replica applies it."""
+        """Listeners that receive each write and its cause when the first replica applies it."""
         self.on_replica: Callable[[Replica], None] = lambda replica: None
-        self.placed_values: dict[bytes, Index] = {}
-        """The place of every eventual put that took effect, by its (unique) value."""
+        self.eventual_revisions: dict[bytes, Index] = {}
+        """The revision of every eventual put that took effect, by its unique value."""
         self.places: dict[str, Index] = {}
-        """The place of every eventual write that took effect, by its operation's id."""
+        """The log index of every eventual write that took effect, by operation id."""
         self.lowered_revisions: dict[str, Index] = {}
         """The revisions of eventual writes that were replaced within their entry, by operation id."""
         self.horizons: dict[Shard, dict[Index, None]] = {}
         self.superseded: dict[str, tuple[Index, int]] = {}
         self.operation_ids: dict[bytes, str] = {}
-        """Of eventual writes that have their place, by value."""
-        self.stamps: dict[str, Stamped] = {}
-        """The clocks of each eventual write that got its place, whether it took effect or not."""
+        """The operation id of every sequenced eventual write, by value."""
+        self.stamps: dict[str, Timestamps] = {}
+        """The timestamps of every sequenced eventual write, whether or not it took effect."""
         self.revisions: dict[bytes, Index] = {}
         """The last revision of each key."""
         self._operation_suffix = ""
         self._marks: set[tuple[NodeName, Shard, Index]] = set()
-        """The snapshots whose mark a node has logged."""
-        self._token_cut_down: dict[str, None] = {}
+        """The snapshots for which a node has logged a marker record."""
+        self._clamped_tokens: dict[str, None] = {}
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
-        self.promises = Promises(world)
-        self.transaction_promises = TransactionPromises(world)
-        self.bounds = BoundsPromises(world)
+        self.raft_invariants = RaftInvariants(world)
+        self.transaction_promises = TxnInvariants(world)
+        self.bounds = LimitInvariants(world)
         self.staleness = Staleness(world)
         self.lock_age = LockAge(world)
-        self.leader_promises = LeaderPromises(world)
+        self.leader_invariants = LeaderInvariants(world)
         self.replica_invariants = ReplicaInvariants(world)
 
     def on_restored(
         self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]
     ) -> None:
-        """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
+        """Start from restored keys and logs that continue at `index`.
+
+        No revision of the lost cluster may recur.
+        """
         self.revisions.update(lost_revisions)
         self.staleness.first_index = index
         for key, value in values.items():
@@ -118,53 +125,53 @@ class InvariantChecker:
             written.append(Written(index, len(written) + 1, "put", key, value, None, False))
 
     def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
-        """Return the id of an eventual write as clients see it. After a restore it also names the cluster's generation."""
+        """Return the id of an eventual write as clients see it. After a restore it names the generation."""
         return operation_id(shard, origin, sequence) + self._operation_suffix
 
     def watch(self, sim: SimNode, node: Node) -> None:
-        """Hangs the checks into a node that was just built."""
+        """Install the checks in a node that has just been constructed."""
         self._operation_suffix = node.core.shard_map.operation_suffix
         write = node.core.wal.write
 
         def write_and_note(records: Any) -> None:
-            for shard in shards_left(records):
-                self.promises.check_given_up(sim, shard)
+            for shard in removed_shards(records):
+                self.raft_invariants.check_replica_removed(sim, shard)
             sim.durable.on_write(records)
             write(records)
             if records and sim.disk._failed is not None:
                 self._world.violate("a log write fails if its sync fails", f"{sim.name}: {sim.disk._failed}")
-            self.promises.check_records(sim, records)
+            self.raft_invariants.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(
-                (sim.name, one.shard, one.index)
-                for one in records
-                if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
+                (sim.name, item.shard, item.index)
+                for item in records
+                if type(item) is EntryRecord and item.kind == SNAPSHOT_MARK
             )
 
         node.core.wal.write = write_and_note  # type: ignore[method-assign]
         self._world.places.watch_log(sim, node)
-        self.promises.on_start(sim, node)
+        self.raft_invariants.on_start(sim, node)
         self.bounds.watch_node(sim, node)
-        self.leader_promises.watch_backups(sim, node)
+        self.leader_invariants.watch_backups(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_start(replica):
                 self._world.violate(
-                    "a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}"
+                    "a restart recovers all durable state", f"{sim.name}, shard {replica.shard}: {missing}"
                 )
             self._check_hash(sim, replica)
             self._watch_replica(sim, node, replica)
-        self._watch_arrivals(sim, node)
+        self._watch_added_replicas(sim, node)
 
-    def _watch_arrivals(self, sim: SimNode, node: Node) -> None:
-        """Replicas that come while the node runs."""
+    def _watch_added_replicas(self, sim: SimNode, node: Node) -> None:
+        """Install the checks in the replicas that are added while the node runs."""
         open_replica = node.core.replica_set.open
 
         def open_and_watch(shard: Shard, voters: Any, found: Any) -> None:
             open_replica(shard, voters, found)
             replica = node.replicas[shard]
-            for forgotten in sim.durable.on_taken(replica):
+            for forgotten in sim.durable.on_replica_added(replica):
                 self._world.violate(
-                    "promises outlive the rows of a shard", f"{sim.name}, shard {shard}: {forgotten}"
+                    "hard state outlives a removed replica", f"{sim.name}, shard {shard}: {forgotten}"
                 )
             self._world.counts["replicas taken"] += 1
             self._watch_replica(sim, node, replica)
@@ -180,9 +187,9 @@ class InvariantChecker:
         apply = machine.apply
         configure = replica.configure
 
-        def configure_and_tell(configuration: Configuration, now: float) -> None:
+        def configure_and_check(configuration: Configuration, now: float) -> None:
             configure(configuration, now)
-            self.promises.check_configured(sim, replica)
+            self.raft_invariants.check_configured(sim, replica)
             self._world.counts["changes of replicas"] += 1
             self._world.on_configured(sim, replica)
 
@@ -202,22 +209,25 @@ class InvariantChecker:
 
         def on_snapshot_installed(index: Index, term: Term) -> None:
             if replica.raft.log.term(index) != term and (sim.name, replica.shard, index) not in self._marks:
-                # A restart would take the log's older entries for the snapshot's past (ADR 5).
+                # A restart would mistake the log's older entries for the snapshot's history (ADR 5).
                 self._world.violate(
-                    "a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}"
+                    "a snapshot discards a conflicting log", f"{sim.name}, shard {replica.shard}"
                 )
             installed(index, term)
             if (found := replica.raft.log.term(index)) != term:
-                message = f"{sim.name}, shard {replica.shard}: entry {index} has term {found}, the snapshot has {term}"
+                message = (
+                    f"{sim.name}, shard {replica.shard}: entry {index} has term {found}, "
+                    f"the snapshot has {term}"
+                )
                 self._world.violate("the log continues an installed snapshot", message)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
 
-        machine.apply, replica.configure = apply_and_check, configure_and_tell  # type: ignore[method-assign]
+        machine.apply, replica.configure = apply_and_check, configure_and_check  # type: ignore[method-assign]
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
-        self.promises.watch(sim, replica)
-        self.leader_promises.watch_replica(sim, replica)
+        self.raft_invariants.watch(sim, replica)
+        self.leader_invariants.watch_replica(sim, replica)
         self.replica_invariants.watch_replica(sim, replica)
         self.transaction_promises.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
@@ -227,47 +237,55 @@ class InvariantChecker:
         self._world.places.watch_replica(sim, replica)
 
     def _watch_tokens(self, node: Node, replica: Replica) -> None:
-        """Notes the eventual writes that came with a session's clock which was too far ahead to be followed."""
+        """Record the eventual writes whose session timestamp was clamped."""
         accept = replica.accept
 
         def accept_and_note(
             key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any
         ) -> None:
-            cut_down = above == node.core.clock.hlc.last + SKEW
+            is_clamped = above == node.core.clock.hlc.last + SKEW
             accept(key, value, above, token, now, *more)
-            if cut_down:
+            if is_clamped:
                 write: Any = replica._accepted[-1].result
                 origin = write.origin
-                self._token_cut_down[self.operation_id(replica.shard, origin, write.sequence)] = None
+                self._clamped_tokens[self.operation_id(replica.shard, origin, write.sequence)] = None
 
         replica.accept = accept_and_note  # type: ignore[method-assign]
 
     def was_cut_down(self, operation: str) -> bool:
-        """Whether a clock was too far ahead on an eventual write's way: its session's, or its own."""
+        """Return True if an eventual write's timestamp, or its session's, was clamped."""
         stamped = self.stamps.get(operation)
-        return operation in self._token_cut_down or (stamped is not None and stamped.counted < stamped.said)
+        return operation in self._clamped_tokens or (
+            stamped is not None and stamped.counted < stamped.submitted
+        )
 
     def _check_committed(self, sim: SimNode, replica: Replica, entry: Entry) -> None:
         shard = replica.shard
         if not sim.durable.holds(shard, entry.index, entry.term):
             self._world.violate(
-                "applied only what is durable here", f"{sim.name}, shard {shard}, entry {entry.index}"
+                "a replica applies only locally durable entries",
+                f"{sim.name}, shard {shard}, entry {entry.index}",
             )
         if (shard, entry.index) in self.hashes:
             return
         nodes = self._world.nodes
-        # (A disk may be destroyed while its word is on the way.)
+        # Former disks count, because a disk may be lost while its acknowledgement is in flight.
         holders = [
             name
             for name, other in nodes.items()
-            if any(one.holds(shard, entry.index, entry.term) for one in other.all_durable)
+            if any(item.holds(shard, entry.index, entry.term) for item in other.all_durable)
         ]
         if not could_commit(replica.raft, entry.index, holders):
-            message = f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; durable only on {holders}"
-            self._world.violate("committed means durable on a majority", message)
+            message = (
+                f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; "
+                f"durable only on {holders}"
+            )
+            self._world.violate("a committed entry is durable on a majority", message)
 
     def _check_revisions(self, replica: Replica, first_event: int) -> None:
-        """Check that each write of the last entry shows a higher revision than the key's write before (invariant 30)."""
+        """Check that each write of the last entry has a higher revision than the key had before (invariant
+        30).
+        """
         events = replica.machine.events
         for event in map(events.event, range(first_event, len(events.keys))):
             if event.lost is None:
@@ -283,7 +301,10 @@ class InvariantChecker:
                     )
 
     def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
-        """True if this is the first replica at its applied index."""
+        """Compare the state hash with other replicas'.
+
+        Return True if this is the first one at its applied index.
+        """
         machine = replica.machine
         key = (replica.shard, machine.applied)
         known = self.hashes.get(key)
@@ -301,14 +322,14 @@ class InvariantChecker:
         return False
 
     def _watch_writes(self, replica: Replica) -> None:
-        """Notes what takes effect, and what is superseded, when the first replica applies the entry."""
+        """Record which writes take effect or are superseded, when the first replica applies their entry."""
         machine = replica.machine
         shard = replica.shard
         write = machine._write
         place_eventual = machine._eventual
         collect = machine._collect
         placed: list[Write] = []
-        """The eventual write that gets its place now."""
+        """The eventual write that is being applied, if any."""
 
         def is_first() -> bool:
             return (shard, machine.applied + 1) not in self.hashes
@@ -335,7 +356,7 @@ class InvariantChecker:
             write(revision, key, value, old, hlc, strong, *origin)
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed))
-            # (`sums` checks what was added, `holders` what expires.)
+            # `workloads.counters` checks increments, and `workloads.locks` checks expiring keys.
             if is_first() and not (placed and placed[0].adds) and not key.startswith(b"ttl/"):
                 applied = AppliedWrite(
                     key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1
@@ -351,7 +372,7 @@ class InvariantChecker:
             placed.clear()
             origin = eventual.origin
             self.operation_ids[eventual.value] = self.operation_id(shard, origin, eventual.sequence)
-            self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Stamped(
+            self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Timestamps(
                 eventual.hlc, min(eventual.hlc, now + SKEW)
             )
             lost = machine.superseded.get((origin, eventual.sequence))
@@ -376,7 +397,7 @@ class InvariantChecker:
     ) -> AppliedWrite:
         self._world.counts["eventual applied"] += 1
         if write.change is not None:
-            self.placed_values[write.value] = revision
+            self.eventual_revisions[write.value] = revision
         name = self.operation_id(shard, write.origin, write.sequence)
         tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
         return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
@@ -392,7 +413,8 @@ class InvariantChecker:
         known = self.leaders.setdefault(key, me)
         if known != me:
             self._world.violate(
-                "one leader a term", f"shard {raft.shard}, term {raft.term}: {known[0]} and {sim.name}"
+                "at most one leader per term",
+                f"shard {raft.shard}, term {raft.term}: {known[0]} and {sim.name}",
             )
         if self.leading.get(raft.shard) != (sim.name, raft.term):
             self.leading[raft.shard] = (sim.name, raft.term)
@@ -400,28 +422,32 @@ class InvariantChecker:
             self._world.note(sim.name, f"leads shard {raft.shard} in term {raft.term}")
 
     def forget_leader(self, name: NodeName) -> None:
-        """A node died."""
+        """Forget the leaderships of a node that has died."""
         for shard in [shard for shard, (leader, _) in self.leading.items() if leader == name]:
             del self.leading[shard]
 
     def log_at_arrival(self, sim: SimNode, request: Any) -> tuple[Term, Index]:
-        """A peer's request comes: the end of the log that this disk has, or had, of its shard, where it asks for a vote."""
+        """Return the durable end of the shard's log when a vote request arrives, and (0, 0) for other
+        requests.
+        """
         if not isinstance(request, election_pb2.RequestVoteRequest):
             return 0, 0
         model = sim.durable.shard(request.shard)
         return max(model.end, model.floor)
 
-    def check_answer(self, sim: SimNode, request: Any, response: Any, at_arrival: tuple[Term, Index]) -> None:
-        """An answer to a peer leaves: what it promises must be on the disk."""
+    def check_peer_response(
+        self, sim: SimNode, request: Any, response: Any, at_arrival: tuple[Term, Index]
+    ) -> None:
+        """Check that everything a response to a peer acknowledges is durable."""
         durable = sim.durable
         if isinstance(response, election_pb2.RequestVoteResponse):
             model = durable.shard(response.shard)
-            self.promises.check_vote(sim, request, response, at_arrival)
+            self.raft_invariants.check_vote(sim, request, response, at_arrival)
             if response.granted and not response.pre_vote:
                 vote = request.message.from_node
                 if (model.term, model.vote) != (response.term, vote) and model.term <= response.term:
                     self._world.violate(
-                        "a vote leaves behind its record",
+                        "a vote is durable before it is sent",
                         f"{sim.name} -> {vote}: {response}, durable {model.term}",
                     )
         elif isinstance(response, replication_pb2.AppendResponse):
@@ -429,33 +455,37 @@ class InvariantChecker:
             for result in response.results:
                 if not result.success:
                     continue
-                self._world.counts["append answers held against the disk"] += 1
+                self._world.counts["append responses checked against the disk"] += 1
                 term = durable.shard(result.shard).term
                 if term < result.term:
-                    self._world.violate("an append's answer leaves behind its term", f"{sim.name}: {result}")
-                # (Who has gone on to a later term may have other entries there by now.)
-                wanted = _last_term(appends.get(result.shard), result.index) if term == result.term else None
-                if result.index and not durable.holds(result.shard, result.index, wanted):
                     self._world.violate(
-                        "an append's answer leaves behind its entries", f"{sim.name}: {result}"
+                        "the term is durable before an append is acknowledged", f"{sim.name}: {result}"
+                    )
+                # In a later term, the node may have other entries at this index.
+                expected_term = (
+                    _last_term(appends.get(result.shard), result.index) if term == result.term else None
+                )
+                if result.index and not durable.holds(result.shard, result.index, expected_term):
+                    self._world.violate(
+                        "entries are durable before an append is acknowledged", f"{sim.name}: {result}"
                     )
         elif isinstance(response, replication_pb2.ReplicateEventualResponse) and sim.node is not None:
             for held in response.held:
                 origin = Origin(held.node, held.incarnation)
                 replica = sim.node.replicas.get(held.shard)
-                if replica is None:  # It has given the shard away since.
+                if replica is None:  # The replica has been removed in the meantime.
                     continue
                 placed = replica.machine.sequenced[origin]
                 known = durable.shard(held.shard).eventual.get(origin, {})
                 if any(sequence not in known for sequence in range(placed + 1, held.held + 1)):
                     self._world.violate(
-                        "held means durable",
+                        "a replicated eventual write is durable before it is acknowledged",
                         f"{sim.name}: {held}, durable {list(known)[-3:]}, placed {placed}",
                     )
 
 
 def _last_term(append: replication_pb2.ShardAppend | None, index: Index) -> Term | None:
-    """The term of the entry that an append has at the index; None: it does not say."""
+    """Return the term of the append's last entry if that is at `index`, and otherwise None."""
     if append is None or not append.entries or append.previous_index + len(append.entries) != index:
         return None
     return append.entries[-1].term

@@ -1,18 +1,17 @@
-"""Is there one order of the operations on each key that explains all answers? The search, and a report for people.
+"""A linearizability checker for per-key histories, which also shrinks a failure to a few operations.
 
-Owns: the sequential model of a key (a register with revisions), the search for a linearization, and the reduction of a
-history that has none to the few operations that show it. Never: says yes when it ran out of steps.
+The model of a key is a register with revisions. The search is that of Wing & Gong (1993) with Lowe's cache of
+visited (operations done, state) pairs (2017), one key at a time (Horn & Kroening 2015, locality), as in
+Porcupine. Three sound optimisations make it fast:
 
-The search is that of Wing & Gong (1993) with Lowe's cache of visited (operations done, state) pairs (2017), one key at a
-time (Horn & Kroening 2015, locality), as in Porcupine. What makes it fast here, and sound:
-- Revisions are places in the shard's log, so along a linearization they grow: whatever is known to be at a smaller revision
-  goes first. Histories without revisions are searched without that help.
-- A read that the present state explains is taken at once: it cannot become easier later and hinders nothing.
-- A write without an answer whose value was read is required, at the revision where it was read; one that nothing could have
-  observed is left out; those that cannot be told apart are tried in one order only.
+- Revisions are log indexes, so they increase along a linearization. An operation at a known lower revision
+  goes first. Histories without revisions are searched without this rule.
+- A read that matches the current state is linearized at once, since it cannot block any other operation.
+- A write without a response whose value was read is required, at the revision of that read. One that nothing
+  could have observed is dropped. Indistinguishable ones are tried in only one order.
 
-Invariants: the verdict depends on the history alone, not on the speed of the machine: the bound is a number of steps.
-UNDECIDED is a failure.
+The search is bounded by steps and not by time, so the verdict depends only on the history. An exhausted
+search is UNDECIDED, which counts as a failure.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ from typing import NamedTuple
 from .history import History, Kind, Operation, Outcome, check_revision_order
 
 STEPS_MAX = 1_000_000
-"""Applications of the model per key: a few seconds."""
+"""The maximum number of model steps per key, which takes a few seconds."""
 REDUCTION_CHECKS_MAX = 600
-"""Searches that may be spent on making a failure small."""
+"""The maximum number of searches for shrinking one failure."""
 REDUCTION_STEPS_MAX = 50_000
 
 _ANY = -1
-"""The revision of a value whose write was never acknowledged: any above the floor."""
+"""The revision of an unacknowledged write, which may be any revision above the floor."""
 
 
 class Verdict(StrEnum):
-    """What the search found."""
+    """The result of a search."""
 
     LINEARIZABLE = "linearizable"
     VIOLATION = "not linearizable"
@@ -44,7 +43,7 @@ class Verdict(StrEnum):
 
 
 class _State(NamedTuple):
-    """The register: its value (None: absent), its revision (0: absent), and what every later revision must exceed."""
+    """The register. An absent key has value None and revision 0. Later revisions must exceed `floor`."""
 
     value: bytes | None
     revision: int
@@ -53,7 +52,7 @@ class _State(NamedTuple):
 
 @dataclass(frozen=True)
 class KeyReport:
-    """The verdict on one key. `window`: of a violation, the operations that show it, in the order of invocation."""
+    """The verdict on one key. For a violation, `window` holds the operations that show it."""
 
     key: bytes
     verdict: Verdict
@@ -65,27 +64,33 @@ class KeyReport:
         if self.verdict is Verdict.LINEARIZABLE:
             return f"key {self.key!r}: linearizable ({self.operations} operations, {self.steps} steps)"
         if self.verdict is Verdict.UNDECIDED:
-            return f"key {self.key!r}: undecided after {self.steps} steps over {self.operations} operations: a failure"
+            return (
+                f"key {self.key!r}: undecided after {self.steps} steps "
+                f"over {self.operations} operations, which counts as a failure"
+            )
         count = len(self.window)
-        head = f"key {self.key!r}: no order of these operations explains their answers ({count} of {self.operations}):"
+        head = (
+            f"key {self.key!r}: no order of these operations explains their responses "
+            f"({count} of {self.operations}):"
+        )
         reasons = [f"  {violation}" for violation in check_revision_order(self.window)]
         return "\n".join([head, *draw(self.window), *reasons])
 
 
 @dataclass(frozen=True)
 class Report:
-    """The verdict on a history: `ok` only if every key is linearizable."""
+    """The verdicts on all keys of a history."""
 
     keys: list[KeyReport]
 
     @property
     def ok(self) -> bool:
-        """Whether every key has a linearization."""
+        """True if every key is linearizable."""
         return not self.failures
 
     @property
     def failures(self) -> list[KeyReport]:
-        """The keys without one, or undecided."""
+        """The reports of the keys that are not linearizable or are undecided."""
         return [report for report in self.keys if report.verdict is not Verdict.LINEARIZABLE]
 
     def __str__(self) -> str:
@@ -97,7 +102,10 @@ class Report:
 
 
 def check_linearizability(history: History | Iterable[Operation], *, steps_max: int = STEPS_MAX) -> Report:
-    """Check the strong operations of every key. Failed operations had no effect; unknown ones may take effect or not."""
+    """Check the strong operations of every key.
+
+    Failed operations had no effect. Unknown operations may or may not have taken effect.
+    """
     keys: dict[bytes, list[Operation]] = {}
     for operation in history.operations if isinstance(history, History) else history:
         keys.setdefault(operation.key, []).append(operation)
@@ -110,15 +118,15 @@ def check_linearizability(history: History | Iterable[Operation], *, steps_max: 
 
 
 def check_key(operations: Sequence[Operation], *, steps_max: int = STEPS_MAX) -> tuple[Verdict, int]:
-    """Check one key's operations; also how many steps it took."""
+    """Check one key's operations. Return the verdict and the number of steps taken."""
     return _Search(_prepare(operations)).run(steps_max)
 
 
-# --- the sequential model ----------------------------------------------------------------------------------------------
+# ---- The sequential model ----
 
 
 def _observe(state: _State, revision: int | None) -> _State | None:
-    """The state after somebody saw the key at this revision; None: nobody could have."""
+    """Return the state after a client has seen the key at `revision`, or None if that is impossible."""
     if revision is None or revision == state.revision:
         return state
     if state.revision == _ANY and revision > state.floor:
@@ -127,7 +135,7 @@ def _observe(state: _State, revision: int | None) -> _State | None:
 
 
 def _apply(state: _State, operation: Operation) -> _State | None:
-    """The state after an operation with this answer; None: it cannot have had this answer here."""
+    """Return the state after the operation, or None if its response is impossible in this state."""
     if operation.kind is Kind.GET:
         if not operation.found:
             return state if state.value is None else None
@@ -154,11 +162,11 @@ def _apply(state: _State, operation: Operation) -> _State | None:
     return _State(operation.value, revision, floor) if operation.kind is Kind.PUT else _State(None, 0, floor)
 
 
-# --- the search --------------------------------------------------------------------------------------------------------
+# ---- The search ----
 
 
 def _prepare(operations: Sequence[Operation]) -> list[Operation]:
-    """Leave out what cannot matter, and settle what reads prove about writes without an answer."""
+    """Drop irrelevant operations, and infer the revisions of unacknowledged writes from the reads."""
     live = [
         operation
         for operation in operations
@@ -171,10 +179,10 @@ def _prepare(operations: Sequence[Operation]) -> list[Operation]:
     read_at: dict[bytes | None, int | None] = {}
     for read in reads:
         read_at[read.value] = read_at.get(read.value) or read.revision or None
-    for place, operation in enumerate(live):
+    for index, operation in enumerate(live):
         unique = operation.kind is Kind.PUT and writers[operation.value] == 1
         if operation.is_open and operation.revision is None and unique and read_at.get(operation.value):
-            live[place] = replace(operation, revision=read_at[operation.value])
+            live[index] = replace(operation, revision=read_at[operation.value])
     known = {operation.revision for operation in live if operation.is_write and operation.revision}
     checks = [operation for operation in live if operation.expected is not None]
     seen_revisions = [o.expected for o in checks if o.is_write] + [
@@ -199,7 +207,7 @@ def _prepare(operations: Sequence[Operation]) -> list[Operation]:
 
 
 class _Frame(NamedTuple):
-    """A point of the search to come back to."""
+    """A backtracking point of the search."""
 
     state: _State
     done: int
@@ -207,7 +215,7 @@ class _Frame(NamedTuple):
 
 
 class _Search:
-    """A depth-first search over linearizations. Operations are numbered by invocation; `done` is a set of bits."""
+    """A depth-first search for a linearization. `done` is a bit set of operations in invocation order."""
 
     def __init__(self, operations: list[Operation]) -> None:
         self._operations = operations
@@ -217,11 +225,11 @@ class _Search:
         self._required = sum(1 << n for n, optional in enumerate(self._optional) if not optional)
         self._before = self._revision_masks()
         self._reads = [o.kind is Kind.GET or o.outcome is Outcome.COMPARE_FAILED for o in operations]
-        self._alike = self._classes()
+        self._equivalent = self._classes()
         self._optional_mask = sum(1 << n for n, optional in enumerate(self._optional) if optional)
 
     def _classes(self) -> list[list[int]]:
-        """Optional writes by what they may do; those of one class cannot be told apart but by their invocation."""
+        """Group the optional writes into classes whose members differ only in their invocation time."""
         read = {o.value for o in self._operations if o.kind is Kind.GET}
         classes: dict[object, list[int]] = {}
         for number, o in enumerate(self._operations):
@@ -231,7 +239,7 @@ class _Search:
         return list(classes.values())
 
     def _revision_masks(self) -> list[int]:
-        """For each write of a known revision, what is known to be at smaller ones: all of that goes first."""
+        """For each write with a known revision, return the bit set of operations at lower revisions."""
         masks = [0] * len(self._operations)
         by_revision = sorted(
             (o.revision, n)
@@ -251,10 +259,10 @@ class _Search:
         return masks
 
     def run(self, steps_max: int) -> tuple[Verdict, int]:
-        """Search until an order is found, none is left, or the steps are used up."""
+        """Search until a linearization is found, all orders are exhausted, or `steps_max` is exceeded."""
         steps = 0
-        # For each set of required operations done, and state: with which optional ones it was reached. Reaching it again
-        # with those and more of them is no better.
+        # Maps (required operations done, state) to the sets of optional operations with which it was reached.
+        # Reaching it again with a superset of those cannot help.
         visited: dict[tuple[int, _State], list[int]] = {}
         start = _State(None, 0, 0)
         frames = [_Frame(start, 0, self._candidates(start, 0))]
@@ -282,13 +290,16 @@ class _Search:
         return Verdict.VIOLATION, steps
 
     def _candidates(self, state: _State, done: int) -> list[int]:
-        """What may come next: invoked before everything required and not done returned. The last is tried first."""
+        """Return the operations that may be linearized next. The last one is tried first.
+
+        A candidate must have been invoked before any outstanding required operation returned.
+        """
         operations = self._operations
         returns = self._returns
         required: list[int] = []
         earliest_return: float = float("inf")
         settled = done | self._optional_mask
-        # The lowest bit that is not settled: what comes before it need not be looked at.
+        # Start at the lowest bit that is not settled.
         number = (~settled & (settled + 1)).bit_length() - 1
         while number < len(operations) and operations[number].invoked < earliest_return:
             if not settled >> number & 1:
@@ -300,21 +311,21 @@ class _Search:
             number += 1
         required.sort(key=lambda n: -returns[n])
         optional = []
-        for alike in self._alike:
-            first = next((n for n in alike if not done >> n & 1), None)
+        for equivalent in self._equivalent:
+            first = next((n for n in equivalent if not done >> n & 1), None)
             if first is not None and operations[first].invoked < earliest_return:
                 optional.append(first)
         return optional + required
 
 
-# --- making a failure small --------------------------------------------------------------------------------------------
+# ---- Shrinking a failure ----
 
 
 def reduce_failure(operations: Sequence[Operation]) -> list[Operation]:
-    """The operations, or few of them, that still cannot be linearized.
+    """Return a small subset of the operations that is still not linearizable.
 
-    First the shortest failing prefix (a prefix of a linearizable history is linearizable), then operations are left out
-    together with what was seen of them, which cannot break a linearizable history either.
+    This first finds the shortest failing prefix, and then removes operations together with their observers.
+    Neither step can make a linearizable history non-linearizable.
     """
     checks = 0
 
@@ -342,24 +353,24 @@ def reduce_failure(operations: Sequence[Operation]) -> list[Operation]:
         part = shortest
     size = max(len(part) // 2, 1)
     while True:
-        place = len(part) - 1
+        index = len(part) - 1
         shrunk = False
-        while place >= 0 and checks < REDUCTION_CHECKS_MAX:
-            chunk = part[max(place - size + 1, 0) : place + 1]
+        while index >= 0 and checks < REDUCTION_CHECKS_MAX:
+            chunk = part[max(index - size + 1, 0) : index + 1]
             smaller = _without(part, chunk)
             if smaller and fails(smaller):
                 part = smaller
                 shrunk = True
-                place = min(place, len(part)) - 1
+                index = min(index, len(part)) - 1
             else:
-                place -= size
+                index -= size
         if checks >= REDUCTION_CHECKS_MAX or (size == 1 and not shrunk):
             return part
         size = max(size // 2, 1)
 
 
 def _prefix(operations: list[Operation], end: int) -> list[Operation]:
-    """What was known at this event: later answers are unknown, later invocations did not happen."""
+    """Return the history as of event `end`: later responses are pending, later invocations dropped."""
     return [
         o
         if o.answered is None or o.answered <= end
@@ -379,13 +390,15 @@ def _prefix(operations: list[Operation], end: int) -> list[Operation]:
 
 
 def _without(operations: list[Operation], removed: list[Operation]) -> list[Operation]:
-    """Leave operations out, with the reads that may have seen what they wrote; writes that may have are asked no more what
-    they saw. All this only takes away from what must be explained."""
-    gone = {operation.id for operation in removed}
-    effects = _Effects(operations, gone)
+    """Remove operations, along with the reads that may have observed them.
+
+    A write that may have observed them loses its condition. Both changes only relax the history.
+    """
+    removed_ids = {operation.id for operation in removed}
+    effects = _Effects(operations, removed_ids)
     left = []
     for o in operations:
-        if o.id in gone:
+        if o.id in removed_ids:
             continue
         if effects.may_be_seen_by(o):
             if not o.is_write:
@@ -398,7 +411,7 @@ def _without(operations: list[Operation], removed: list[Operation]) -> list[Oper
 
 
 class _Effects:
-    """What some writes of a history left behind for others to see."""
+    """The observable effects of some writes of a history."""
 
     def __init__(self, operations: list[Operation], ids: set[int]) -> None:
         writes = [o for o in operations if o.id in ids and o.is_write]
@@ -409,12 +422,12 @@ class _Effects:
         self._others = {o.revision for o in operations if o.is_write and o.id not in ids and o.revision}
 
     def may_be_seen_by(self, o: Operation) -> bool:
-        """Whether the operation's answer may be due to one of the writes."""
+        """Return True if the operation's response may depend on one of the writes."""
         if o.kind is Kind.GET:
             return o.value in self._values if o.found else self._deletes
         seen = o.revision if o.outcome is Outcome.COMPARE_FAILED else o.expected
         if seen is None:
-            # A write without a condition sees nothing; of a failed comparison it is not known what it saw.
+            # An unconditional write observes nothing. This failed comparison may have observed anything.
             return o.outcome is Outcome.COMPARE_FAILED and self.any
         if seen == 0:
             return self._deletes
@@ -422,12 +435,12 @@ class _Effects:
 
 
 def draw(operations: Sequence[Operation], *, width: int = 60) -> list[str]:
-    """A line for each operation: its span on a common axis of events, its client, times, request and answer."""
+    """Render a timeline with one line per operation: its interval, client, times, request and response."""
     marks = sorted(
         {o.invoked for o in operations} | {o.answered for o in operations if o.answered is not None}
     )
     scale = min(4.0, width / max(len(marks), 1))
-    column = {mark: round(place * scale) for place, mark in enumerate(marks)}
+    column = {mark: round(index * scale) for index, mark in enumerate(marks)}
     end = round(len(marks) * scale) + 2
     client_width = max((len(o.client) for o in operations), default=1)
     lines = []
@@ -439,6 +452,7 @@ def draw(operations: Sequence[Operation], *, width: int = 60) -> list[str]:
             bar = "|" + "-" * max(column[o.answered] - start - 1, 0) + "|"
         when = f"{o.invoked_at:.6f}-" + ("?" if o.answered_at is None else f"{o.answered_at:.6f}")
         lines.append(
-            f"  {(' ' * start + bar).ljust(end)}  {o.client:<{client_width}}  {when:<25} s  {o.describe()} -> {o.answer()}"
+            f"  {(' ' * start + bar).ljust(end)}  {o.client:<{client_width}}  {when:<25} s  "
+            f"{o.describe()} -> {o.answer()}"
         )
     return lines

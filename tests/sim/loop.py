@@ -1,17 +1,18 @@
-"""A deterministic asyncio event loop on virtual time: the ground the whole simulation stands on.
+"""A deterministic asyncio event loop that runs on virtual time.
 
-Owns: the virtual clock, the order of callbacks, the seed from which every random stream is derived, the groups of tasks that
-live and die together (a group is what a process is outside), and the report when nothing can go on.
-Never: reads a real clock, opens a socket, starts a thread, handles a signal, or iterates a set.
+The loop controls the clock, the order of callbacks and the seed from which all random streams derive. A
+`Group` of tasks stands for a process. The loop never reads a real clock, opens a socket, starts a thread,
+handles a signal or iterates over a set.
 
 Invariants:
-- The same seed and the same program give the same sequence of callbacks, whatever PYTHONHASHSEED and memory addresses are.
-  Tasks and futures hash by their number, since asyncio keeps them in sets (`TaskGroup` cancels its children in the order
-  of a set, `asyncio.wait` returns sets), and cyclic garbage is collected only at fixed counts of callbacks, since finalizers
-  may schedule callbacks.
-- Virtual time moves only when nothing is ready, and then exactly to the next timer. Timers of the same instant fire in the
-  order in which they were set; ready callbacks run first in, first out, as asyncio promises (unless `fuzz` asks otherwise).
-- After `Group.kill` not one more instruction of that group runs, `finally` blocks included: a crash, not a cancellation.
+- The same seed and program give the same sequence of callbacks, regardless of PYTHONHASHSEED and memory
+  addresses. Tasks and futures hash by their number, because asyncio keeps them in sets (`TaskGroup`,
+  `asyncio.wait`). Cyclic garbage is collected only at fixed callback counts, because finalizers may schedule
+  callbacks.
+- Virtual time advances only when nothing is ready, and then exactly to the next timer. Timers with the same
+  deadline fire in creation order. Ready callbacks run in FIFO order unless `fuzz` is set.
+- After `Group.kill`, no further callback of the group runs, not even a `finally` block. A kill is a crash and
+  not a cancellation.
 """
 
 from __future__ import annotations
@@ -36,23 +37,23 @@ _P = ParamSpec("_P")
 _Ts = TypeVarTuple("_Ts")
 
 STEPS_MAX = 20_000_000
-"""Callbacks a run may take before it is called a livelock."""
+"""The number of callbacks after which a run counts as a livelock."""
 SWEEP_TASKS = 1_024
-"""Finished tasks are let go after so many new ones: that is when errors that nobody looked at come to light."""
+"""Finished tasks are released after this many new ones, which reports their unretrieved exceptions."""
 COLLECT_STEPS = 500_000
-"""Cyclic garbage is collected every so many callbacks."""
+"""The number of callbacks between two collections of cyclic garbage."""
 MONOTONIC_DRIFT_MAX = 0.05
-"""How much faster or slower than true time a machine's monotonic clock runs at most."""
+"""The maximum drift of a machine's monotonic clock, as a fraction of true time."""
 SHUTDOWN_STEPS_MAX = 200_000
-"""Callbacks that the tasks left at the end have for their cancellation."""
+"""The number of callbacks that the remaining tasks get for their cancellation at shutdown."""
 
 
 class SimulationError(Exception):
-    """The run could not go on; the message is a report for people."""
+    """The run cannot continue. The message includes a human-readable report."""
 
 
 class Deadlock(SimulationError):
-    """Nothing is ready and no timer is set: what is awaited will never come."""
+    """No callback is ready and no timer is set, so no task can ever make progress."""
 
 
 class TimeLimit(SimulationError):
@@ -60,83 +61,83 @@ class TimeLimit(SimulationError):
 
 
 class StepLimit(SimulationError):
-    """The run took more callbacks than it may: most likely a loop that never lets time pass."""
+    """The run exceeded its callback limit, most likely in a loop that never lets time advance."""
 
 
 class UnhandledErrors(SimulationError):
-    """Callbacks or tasks failed and nobody looked at the error."""
+    """Callbacks or tasks raised exceptions that were never retrieved."""
 
 
 class Group:
-    """Tasks, timers and executor calls that live and die together, as the threads of a process do.
+    """A simulated process: tasks, timers and executor calls that are paused and killed together.
 
-    Whatever is scheduled from within a group belongs to it. `pause` is SIGSTOP, `resume` is SIGCONT, `kill` is SIGKILL. A
-    killed group stays dead: start the next life of a node in a new group.
+    Everything scheduled from within a group belongs to it. `pause` is SIGSTOP, `resume` is SIGCONT and `kill`
+    is SIGKILL. A killed group stays dead, so a restarted node needs a new group.
     """
 
     def __init__(self, loop: SimulatedLoop, name: str, rate: float = 1.0, offset_s: float = 0.0) -> None:
         self.name = name
         self.rate = rate
         self.offset_s = offset_s
-        """Its monotonic clock: what `loop.time()` says within the group is `offset_s` plus `rate` times the true time."""
+        """Within the group, `loop.time()` returns `offset_s + rate * true time`."""
         self.paused = False
         self.killed = False
         self.resumed_at = -math.inf
-        """When it went on after its last pause, by its own clock."""
+        """The time of the last resume, by its own clock."""
         self._loop = loop
         self._context = contextvars.copy_context()
         self._context.run(_group.set, self)
-        self._held: list[asyncio.Handle] = []
+        self._deferred: list[asyncio.Handle] = []
 
     def create_task(self, coro: Coroutine[Any, Any, _T], *, name: str | None = None) -> asyncio.Task[_T]:
         """Start a coroutine in this group."""
         return self._loop.create_task(coro, name=name, context=self._context.copy())
 
     def run(self, function: Callable[[Unpack[_Ts]], _T], *args: *_Ts) -> _T:
-        """Call a function in this group: what it schedules and registers belongs to the group."""
+        """Call a function in this group, so that everything it schedules belongs to the group."""
         return self._context.copy().run(function, *args)
 
     def true_time(self, when: float) -> float:
-        """The first instant at which the group's clock shows `when`, or more."""
+        """Return the first true time at which the group's clock shows at least `when`."""
         true = (when - self.offset_s) / self.rate
         while self.offset_s + self.rate * true < when:
             true = math.nextafter(true, math.inf)
         return true
 
     def pause(self) -> None:
-        """Hold everything of this group; what becomes due meanwhile waits."""
+        """Suspend the group. Callbacks that become due are deferred."""
         self.paused = True
         self._loop._any_stopped = True
 
     def resume(self) -> None:
-        """Let a paused group go on: what became due meanwhile runs now, in its order."""
+        """Resume the group and run the deferred callbacks in order."""
         self.paused = False
         self.resumed_at = self.offset_s + self.rate * self._loop.now
-        held = self._held
-        self._held = []
-        self._loop._queue.extend(held)
+        deferred = self._deferred
+        self._deferred = []
+        self._loop._queue.extend(deferred)
 
     def kill(self) -> None:
-        """End this group here and now: nothing of it runs any more."""
+        """Kill the group at once. None of its callbacks runs again."""
         self.killed = True
-        self._held = []
-        self._loop._bury(self)
+        self._deferred = []
+        self._loop._retain_killed_tasks(self)
 
-    def _hold(self, handle: asyncio.Handle) -> None:
+    def _defer(self, handle: asyncio.Handle) -> None:
         if not self.killed:
-            self._held.append(handle)
+            self._deferred.append(handle)
 
 
 _group: contextvars.ContextVar[Group | None] = contextvars.ContextVar("simulation_group", default=None)
 
 
 def current_group() -> Group | None:
-    """The group of the running code; None: the world outside all nodes."""
+    """Return the group of the running code, or None outside all groups."""
     return _group.get()
 
 
 class SimulatedTask(asyncio.Task[Any]):
-    """A task whose hash is its number, so that sets of tasks have the same order in each run."""
+    """A task that hashes by its number, so that sets of tasks have the same order in every run."""
 
     def __init__(
         self, coro: Any, *, loop: SimulatedLoop, number: int, name: str, context: contextvars.Context | None
@@ -150,7 +151,7 @@ class SimulatedTask(asyncio.Task[Any]):
 
 
 class SimulatedFuture(asyncio.Future[Any]):
-    """A future whose hash is its number, for the same reason."""
+    """A future that hashes by its number, so that sets of futures have the same order in every run."""
 
     def __init__(self, *, loop: SimulatedLoop, number: int) -> None:
         self.number = number
@@ -161,20 +162,20 @@ class SimulatedFuture(asyncio.Future[Any]):
 
 
 class _Workers:
-    """When the threads of one executor are free: calls start in order, each on the first free thread."""
+    """The schedule of an executor's threads. Calls start in order, each on the first free thread."""
 
     def __init__(self, size: int) -> None:
         self._free_at = [0.0] * size
 
-    def book(self, now: float, duration: float) -> tuple[float, float]:
-        """Start and end of the next call."""
+    def reserve(self, now: float, duration: float) -> tuple[float, float]:
+        """Reserve a thread for the next call, and return the call's start and end times."""
         start = max(now, heapq.heappop(self._free_at))
         heapq.heappush(self._free_at, start + duration)
         return start, start + duration
 
 
 class SimulatedWorker:
-    """One simulated thread: implements `kvnode.runtime.worker.Worker`."""
+    """A simulated thread that implements `kvnode.runtime.worker.Worker`."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
@@ -183,30 +184,33 @@ class SimulatedWorker:
         self._closed = self._hung = False
         self._due_while_hung = 0
         self.slow_s_mean = 0.0
-        """How much longer each call takes, as when a disk is slow."""
+        """The mean extra latency of each call, which simulates a slow disk."""
 
     def submit(self, function: Callable[_P, _T], *args: _P.args, **kwargs: _P.kwargs) -> asyncio.Future[_T]:
-        """The future of the function's result; functions run inline, in the order of submission, each at some later time."""
+        """Schedule a function and return its future. Functions run inline, later, in submission order."""
         if self._closed:
             raise RuntimeError("the worker is closed")
-        at, end = self._loop._book(self._workers, self.slow_s_mean)
+        at, end = self._loop._reserve(self._workers, self.slow_s_mean)
         future: asyncio.Future[_T] = self._loop.create_future()
         self._submitted.append((future, partial(function, *args, **kwargs), end))
         self._loop.call_at_true(at, self._run_next)
         return future
 
     def close(self) -> None:
-        """Runs what was submitted, now."""
+        """Run all submitted functions now, and accept no more."""
         self._closed = True
         while self._submitted:
             self._run_next()
 
     def hang(self) -> None:
-        """Nothing runs from now on, as when a disk does not answer; the call that is being answered is answered."""
+        """Stop running functions, as on a hung disk.
+
+        A function that has already run still delivers its result.
+        """
         self._hung = True
 
     def recover(self) -> None:
-        """What should have run meanwhile runs now."""
+        """Run the functions that became due during the hang."""
         self._hung = False
         due = self._due_while_hung
         self._due_while_hung = 0
@@ -222,7 +226,7 @@ class SimulatedWorker:
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """An event loop on virtual time, from 0.0 s. `run` makes one, runs a coroutine on it and closes it."""
+    """An event loop on virtual time that starts at 0.0 s. `run` creates, runs and closes one."""
 
     def __init__(
         self,
@@ -233,8 +237,15 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         executor_latency_s_mean: float = 300e-6,
         executor_threads: int = 8,
     ) -> None:
-        """`fuzz` runs the callbacks of one turn in a seeded random order. Executor latencies are exponential above their
-        minimum; `executor_threads` is the size of the default executor."""
+        """Create a loop.
+
+        Args:
+            seed: The seed of all random streams.
+            fuzz: Run the callbacks of each iteration in a seeded random order.
+            executor_latency_s_min: The minimum latency of an executor call.
+            executor_latency_s_mean: The mean of the exponential latency that is added to the minimum.
+            executor_threads: The size of the default executor.
+        """
         super().__init__()
         self.set_debug(False)
         self.seed = seed
@@ -243,7 +254,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.until = float("inf")
         self.unhandled: list[str] = []
         self.now = 0.0
-        """The true time: virtual seconds since the start."""
+        """The true time, in virtual seconds since the start."""
         self._queue: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_number = 0
@@ -251,9 +262,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._task_number = 0
         self._future_number = 0
         self._live: dict[int, SimulatedTask] = {}
-        self._buried: list[SimulatedTask] = []
+        self._killed_tasks: list[SimulatedTask] = []
         self._any_stopped = False
-        self._stop_asked = False
+        self._stop_requested = False
         self._fuzz = self.random("schedule") if fuzz else None
         self._executor_random = self.random("executor")
         self._executor_latency_s_min = executor_latency_s_min
@@ -263,24 +274,24 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.set_exception_handler(lambda _, context: self._on_unhandled(context))
 
     def random(self, stream: str) -> random.Random:
-        """A random stream of its own for each purpose: more draws from one leave the others as they were."""
+        """Return a named random stream. Extra draws from one stream do not affect the others."""
         return random.Random(f"{self.seed}/{stream}")
 
     def group(self, name: str, rate: float = 1.0, offset_s: float = 0.0) -> Group:
-        """A new, empty group, with a monotonic clock of its own."""
+        """Create an empty group with its own monotonic clock."""
         return Group(self, name, rate, offset_s)
 
-    # --- asyncio's interface -------------------------------------------------------------------------------------------
+    # ---- The asyncio interface ----
 
     def time(self) -> float:
-        """What the monotonic clock of the running code's group shows; outside of all groups the true time."""
+        """Return the monotonic time of the current group, or the true time outside all groups."""
         group = _group.get()
         return self.now if group is None else group.offset_s + group.rate * self.now
 
     def call_soon(  # type: ignore[override]
         self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        """Run a callback in the next turn, at this virtual instant."""
+        """Run a callback in the next iteration, at the current virtual time."""
         if self._closed:
             raise RuntimeError("the simulated loop is closed")
         handle = asyncio.Handle(callback, args, self, context)
@@ -296,7 +307,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         *args: Any,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Run a callback after a delay in seconds of the running code's clock."""
+        """Run a callback after `delay` seconds on the current group's clock."""
         group = _group.get()
         return self.call_at_true(
             self.now + (delay if group is None else delay / group.rate), callback, *args, context=context
@@ -309,7 +320,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         *args: Any,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Run a callback when the running code's clock shows `when`."""
+        """Run a callback when the current group's clock shows `when`."""
         group = _group.get()
         return self.call_at_true(
             when if group is None else group.true_time(when), callback, *args, context=context
@@ -322,7 +333,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         *args: Any,
         context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
-        """Run a callback at a true time, whatever clocks show."""
+        """Run a callback at a true time, regardless of any group's clock."""
         if self._closed:
             raise RuntimeError("the simulated loop is closed")
         timer = asyncio.TimerHandle(when, callback, args, self, context)
@@ -332,7 +343,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return timer
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """Rebuild the heap when more than half of it is dead: most timeouts are cancelled long before they are due."""
+        """Rebuild the heap once most of its timers are cancelled. Most timeouts never fire."""
         self._timers_cancelled += 1
         if self._timers_cancelled > 1_000 and self._timers_cancelled * 2 > len(self._timers):
             self._timers = [timer for timer in self._timers if not timer[2].cancelled()]
@@ -347,7 +358,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
         **_: Any,
     ) -> asyncio.Task[_T]:
-        """A task with a number of this loop, so that its name does not depend on what ran before in this process."""
+        """Create a task numbered by this loop, so that its name does not depend on earlier runs in the
+        process.
+        """
         self._task_number = number = self._task_number + 1
         task = SimulatedTask(
             coro, loop=self, number=number, name=str(name or f"task-{number}"), context=context
@@ -358,38 +371,38 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return cast("asyncio.Task[_T]", task)
 
     def create_future(self) -> asyncio.Future[Any]:
-        """A future with a number of this loop."""
+        """Create a future numbered by this loop."""
         self._future_number = number = self._future_number + 1
         return SimulatedFuture(loop=self, number=number)
 
     def run_in_executor(
         self, executor: Any, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts
     ) -> asyncio.Future[_T]:
-        """Run a function inline, later: at a random moment of its latency, its answer arriving at the end of it.
+        """Run a function inline at a random point of a simulated latency, and deliver the result at its end.
 
-        Between the two lies what a crash can hit: the work is done and nobody knows. An executor's threads
-        (`max_workers`, the real thing is never started) are busy meanwhile; one thread keeps the order of its calls.
+        A crash between the two finds the work done but unreported. No real thread is started, but each call
+        occupies one of the executor's `max_workers` slots, so a single-threaded executor keeps its order.
         """
         workers = self._workers.get(executor)
         if workers is None:
             size = self._executor_threads if executor is None else getattr(executor, "_max_workers", 1)
             workers = self._workers[executor] = _Workers(size)
-        at, end = self._book(workers)
+        at, end = self._reserve(workers)
         future: asyncio.Future[_T] = self.create_future()
         self.call_at_true(at, self._run_in_worker, future, end, func, args)
         return future
 
-    def _book(self, workers: _Workers, slow_s_mean: float = 0.0) -> tuple[float, float]:
-        """When the next call of an executor does its work, and when its answer is back."""
+    def _reserve(self, workers: _Workers, slow_s_mean: float = 0.0) -> tuple[float, float]:
+        """Return when the next executor call runs and when its result is delivered."""
         rng = self._executor_random
         latency = self._executor_latency_s_min + rng.expovariate(
             1 / (self._executor_latency_s_mean + slow_s_mean)
         )
-        start, end = workers.book(self.now, latency)
+        start, end = workers.reserve(self.now, latency)
         return start + (end - start) * rng.random(), end
 
     def worker(self) -> SimulatedWorker:
-        """A `kvnode.runtime.worker.Worker` with the latencies of this loop's executors."""
+        """Create a `kvnode.runtime.worker.Worker` with the latencies of this loop's executors."""
         return SimulatedWorker(self)
 
     def _run_in_worker(
@@ -400,7 +413,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         try:
             result = func(*args)
             error = None
-        except BaseException as caught:  # as a thread pool does: the error belongs to whoever awaits the call
+        except BaseException as caught:  # Like a thread pool, pass any error to the caller.
             result = None
             error = caught
         self.call_at_true(end, self._finish_in_worker, future, result, error)
@@ -415,29 +428,29 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             future.set_result(result)
 
     def set_default_executor(self, executor: Any) -> None:
-        """Nothing to set: executors are simulated."""
+        """Do nothing, because executors are simulated."""
 
     async def shutdown_default_executor(self, timeout: float | None = None) -> None:
-        """Nothing to shut down."""
+        """Do nothing, because executors are simulated."""
 
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+    def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
         raise SimulationError(
             "sockets, pipes, processes and signals are not simulated: pass a simulated port instead"
         )
 
-    add_reader = add_writer = add_signal_handler = getaddrinfo = getnameinfo = _refuse  # type: ignore[assignment]
-    create_connection = create_server = create_datagram_endpoint = _refuse
-    create_unix_server = create_unix_connection = _refuse
-    subprocess_exec = subprocess_shell = connect_read_pipe = connect_write_pipe = _refuse
+    add_reader = add_writer = add_signal_handler = getaddrinfo = getnameinfo = _unsupported  # type: ignore[assignment]
+    create_connection = create_server = create_datagram_endpoint = _unsupported
+    create_unix_server = create_unix_connection = _unsupported
+    subprocess_exec = subprocess_shell = connect_read_pipe = connect_write_pipe = _unsupported
 
-    # --- turning -------------------------------------------------------------------------------------------------------
+    # ---- Running the loop ----
 
     def stop(self) -> None:
-        """Leave `run_forever` after this turn."""
-        self._stop_asked = True
+        """Leave `run_forever` after the current iteration."""
+        self._stop_requested = True
 
     def run_forever(self) -> None:
-        """Turn until `stop`. Raises Deadlock, TimeLimit or StepLimit."""
+        """Run until `stop` is called. Raise Deadlock, TimeLimit or StepLimit if the run cannot continue."""
         self._check_closed()  # type: ignore[attr-defined]
         self._check_running()  # type: ignore[attr-defined]
         hooks = sys.get_asyncgen_hooks()
@@ -445,16 +458,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._thread_id = threading.get_ident()
         events._set_running_loop(self)
         try:
-            while not self._stop_asked:
-                self._turn()
+            while not self._stop_requested:
+                self._run_iteration()
         finally:
-            self._stop_asked = False
+            self._stop_requested = False
             self._thread_id = None  # type: ignore[assignment]
             events._set_running_loop(None)
             sys.set_asyncgen_hooks(*hooks)
 
-    def _turn(self) -> None:
-        """Run what is ready now, each callback once; what these schedule waits for the next turn."""
+    def _run_iteration(self) -> None:
+        """Run each ready callback once. Callbacks that they schedule wait for the next iteration."""
         queue = self._queue
         timers = self._timers
         if not queue:
@@ -475,7 +488,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if self._any_stopped:
                 group = handle._context.get(_group)
                 if group is not None and (group.killed or group.paused):
-                    group._hold(handle)
+                    group._defer(handle)
                     continue
             handle._run()
         handle = None
@@ -487,7 +500,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             gc.collect()
 
     def _advance(self) -> None:
-        """Let time pass until the next timer."""
+        """Advance virtual time to the next timer."""
         timers = self._timers
         while timers and timers[0][2].cancelled():
             heapq.heappop(timers)
@@ -500,18 +513,18 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             raise TimeLimit(f"not finished after {self.until:g} s of virtual time\n{self.report()}")
         self.now = max(self.now, when)
 
-    # --- groups and endings --------------------------------------------------------------------------------------------
+    # ---- Groups and shutdown ----
 
-    def _bury(self, group: Group) -> None:
-        """Keep a killed group's tasks from the garbage collector, which would run their `finally` blocks."""
+    def _retain_killed_tasks(self, group: Group) -> None:
+        """Keep a killed group's tasks alive, because collecting them would run their `finally` blocks."""
         self._any_stopped = True
         for number in [number for number, task in self._live.items() if task.group is group]:
             task = self._live.pop(number)
             task._log_destroy_pending = False  # type: ignore[attr-defined]
             if not task.done():
-                self._buried.append(task)
-        # Callbacks and timers stay where they are and are dropped as they come up: cheaper than a search, and the order
-        # of all others is untouched.
+                self._killed_tasks.append(task)
+        # The group's callbacks and timers are dropped lazily when they become due. That is cheaper than
+        # searching for them, and it keeps the order of the others.
 
     def _sweep(self) -> None:
         self._live = {number: task for number, task in self._live.items() if not task.done()}
@@ -531,10 +544,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.unhandled.append(f"{self.now:12.6f} s  {node}{where}: {context.get('message')}: {error!r}")
 
     def report(self) -> str:
-        """Who waits for what, one task a line, in the order of their creation."""
+        """List each live task and the line at which it waits, in creation order."""
         self._sweep()
         rows = [
-            (task.get_name(), task.group.name if task.group else "-", _waiting_place(task))
+            (task.get_name(), task.group.name if task.group else "-", _describe_await_chain(task))
             for task in self._live.values()
         ]
         name_width = max([len(row[0]) for row in rows] + [4])
@@ -543,7 +556,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             f"at {self.now:.6f} s of virtual time, after {self.steps:,} callbacks, {len(rows)} tasks wait:"
         ]
         lines += [
-            f"  {name:<{name_width}}  {group:<{group_width}}  {place}" for name, group, place in rows[:60]
+            f"  {name:<{name_width}}  {group:<{group_width}}  {location}"
+            for name, group, location in rows[:60]
         ]
         if len(rows) > 60:
             lines.append(f"  ... and {len(rows) - 60} more")
@@ -553,7 +567,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return "\n".join(lines)
 
     def shut_down(self) -> None:
-        """Cancel what is left, in the order of creation, and close. Killed and paused groups get no further turn."""
+        """Cancel the remaining tasks in creation order and close the loop.
+
+        Killed and paused groups do not run.
+        """
         self._sweep()
         left = [
             task
@@ -569,7 +586,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                 self.run_until_complete(asyncio.wait(left, timeout=3600.0))
             except SimulationError as error:
                 self.unhandled.append(f"tasks did not end when cancelled: {error}")
-        abandoned = [task for task in self._live.values() if not task.done()] + self._buried
+        abandoned = [task for task in self._live.values() if not task.done()] + self._killed_tasks
         for task in abandoned:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._sweep()
@@ -579,17 +596,17 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._timers.clear()
         self.close()
         with warnings.catch_warnings():
-            # (They may want to start tasks, which cannot be.)
+            # Closing a coroutine may try to start tasks, which the closed loop rejects.
             warnings.simplefilter("ignore", RuntimeWarning)
             for task in abandoned:
-                # Their `finally` blocks may run now: nobody looks any more.
+                # The run is over, so their `finally` blocks can no longer affect it.
                 try:
                     coro = task.get_coro()
                     if coro is not None:
                         coro.close()
-                except BaseException:  # whatever the dead say at this point means nothing
+                except BaseException:  # Errors of killed tasks are irrelevant.
                     pass
-        self._buried.clear()
+        self._killed_tasks.clear()
 
 
 def run(
@@ -601,12 +618,22 @@ def run(
     strict: bool = True,
     **options: Any,
 ) -> _T:
-    """Run a coroutine (or a function of the loop that makes one) on a new loop and return its result.
+    """Run a coroutine on a new loop and return its result.
 
-    `until`: virtual seconds it may take. `steps_max`: callbacks it may take. `strict`: errors that nobody looked at fail the
-    run. `options` go to SimulatedLoop. Raises what the coroutine raises, or Deadlock, TimeLimit, StepLimit, UnhandledErrors.
-    Take a trace's hash before `main` returns: what is left is cancelled or closed afterwards, and its `finally` blocks run.
-    The global random source is seeded too, for libraries that draw from it, and restored afterwards; so is the collector.
+    The global random generator is seeded, for libraries that use it, and automatic garbage collection is
+    disabled. Both are restored afterwards. Take a trace's hash before `main` returns, because the remaining
+    tasks are then cancelled and their `finally` blocks run.
+
+    Args:
+        main: A coroutine, or a function that takes the loop and returns one.
+        seed: The seed of all random streams.
+        until: The limit in virtual seconds.
+        steps_max: The limit in callbacks.
+        strict: Fail the run if an exception was never retrieved.
+        **options: Passed to `SimulatedLoop`.
+
+    Raises:
+        SimulationError: Deadlock, TimeLimit, StepLimit or UnhandledErrors.
     """
     loop = SimulatedLoop(seed, **options)
     loop.until = until
@@ -623,7 +650,7 @@ def run(
         finally:
             loop.shut_down()
         if strict and loop.unhandled:
-            raise UnhandledErrors("errors that nobody looked at:\n" + "\n".join(loop.unhandled))
+            raise UnhandledErrors("unhandled exceptions:\n" + "\n".join(loop.unhandled))
         return result
     finally:
         asyncio.set_event_loop(None)
@@ -633,10 +660,10 @@ def run(
         random.setstate(random_state)
 
 
-def _waiting_place(task: asyncio.Task[Any]) -> str:
-    """The chain of awaits down to the line that waits."""
+def _describe_await_chain(task: asyncio.Task[Any]) -> str:
+    """Describe a task's chain of awaits and the line at which it waits."""
     names: list[str] = []
-    place = ""
+    location = ""
     awaited: Any = task.get_coro()
     while awaited is not None:
         frame = (
@@ -647,14 +674,14 @@ def _waiting_place(task: asyncio.Task[Any]) -> str:
         if frame is not None:
             names.append(getattr(awaited, "__qualname__", "?").replace("<locals>.", ""))
             path = frame.f_code.co_filename.replace("\\", "/").split("/")
-            if place == "" or "asyncio" not in path:
-                place = "/".join(path[-2:]) + f":{frame.f_lineno}"
+            if location == "" or "asyncio" not in path:
+                location = "/".join(path[-2:]) + f":{frame.f_lineno}"
         awaited = (
             getattr(awaited, "cr_await", None)
             or getattr(awaited, "gi_yieldfrom", None)
             or getattr(awaited, "ag_await", None)
         )
-    return f"{' > '.join(names)}  ({place})" if names else "ready to start or to finish"
+    return f"{' > '.join(names)}  ({location})" if names else "ready to start or to finish"
 
 
 def _callback_name(handle: Any) -> str:

@@ -1,14 +1,15 @@
-"""A simulated network between nodes: the transport's interface, and everything a network can do to it.
+"""A simulated network that implements the peer transport and injects delays, loss, duplicates and partitions.
 
-Owns: messages on their way, links and their quality, cuts, flapping, crashes as the network sees them, and the count of each
-kind of fault. Never: looks into a message, shares an object between two nodes (each side parses its own copy), or orders two
-messages unless their link is said to be ordered, or they are of one of the STREAMED types.
+Messages are serialized, so two nodes never share an object. They may be reordered, unless their link is
+`ordered` or their type is in `STREAMED`.
 
-Invariants: a call ends: with the answer, with what the handler raised, or with PeerUnreachable at its timeout at the latest.
-An answer of a handler that began before its node crashed may arrive, one that is made after the crash never does. Messages
-on their way do not depend on whether the sender still lives or is paused.
+Invariants:
+- Every call ends by its timeout, with a response, the handler's error or `PeerUnreachable`.
+- A response sent before its node crashed may still arrive. One produced after the crash never does.
+- Messages in flight are not delayed by a pause of their sender.
 
-What a caller sees as PeerUnreachable says nothing about the request: it may have been handled, once or twice, or still be.
+Unless it is marked as refused, `PeerUnreachable` says nothing about the request. It may have been handled
+once or twice, or may still be handled.
 """
 
 from __future__ import annotations
@@ -39,39 +40,42 @@ if TYPE_CHECKING:
 Handler = Callable[[Any], Awaitable[Any]]
 SnapshotHandler = Callable[[AsyncIterator[InstallSnapshotRequest]], Awaitable[InstallSnapshotResponse]]
 ForwardHandler = Callable[[Any, float, int], Awaitable[Any]]
-"""Takes a client's request, the seconds that its caller still waits, and how often the request was forwarded."""
+"""Takes a client request, its remaining timeout in seconds, and the number of times it was forwarded."""
 
 STREAMED = ("AppendRequest", "HeartbeatRequest")
-"""Requests that travel on long-lived streams: between two nodes those of one type arrive in the order of the calls, unless
-lost, and their handlers are not cancelled when a caller stops waiting."""
+"""The requests that travel on long-lived streams.
+
+Between two nodes, those of one type arrive in order unless they are lost. Their handlers are not cancelled
+when the caller stops waiting.
+"""
 
 
 KEEPALIVE_S = 15.0
-"""A connection on which nothing comes through is given up after so long, as `grpc_transport` configures it."""
+"""The time after which a silent connection is closed, as `grpc_transport` configures it."""
 
 
 @dataclass(frozen=True)
 class LinkQuality:
-    """How one direction of one link behaves. Probabilities are per message, 0 to 1."""
+    """The behaviour of one direction of a link. Probabilities are per message."""
 
     latency_s_min: float = 100e-6
     latency_s_mean: float = 400e-6
-    """Exponential above the minimum: two messages overtake each other now and then."""
+    """The mean of the exponential latency that is added to the minimum. It causes occasional reordering."""
     spike_probability: float = 0.001
     spike_s_max: float = 0.050
-    """A spike delays a message by up to so much: a retransmission, a busy switch."""
+    """The maximum delay of a latency spike, as from a retransmission or a busy switch."""
     loss_probability: float = 0.0
     duplicate_probability: float = 0.0
-    """The handler is invoked a second time, some time later; only the first answer counts."""
+    """A duplicate invokes the handler a second time. Only the first response counts."""
     reset_probability: float = 0.3
-    """A request that finds nobody is refused at once with this probability; else its caller waits for the timeout."""
+    """The probability that a request to a dead node is refused at once instead of timing out."""
     bandwidth_bytes_per_s: float = float("inf")
     ordered: bool = False
-    """Messages do not overtake each other, as on one TCP connection."""
+    """True if messages are never reordered, as on a single TCP connection."""
 
     @classmethod
     def randomized(cls, rng: random.Random) -> LinkQuality:
-        """Anything from a good network to a bad one."""
+        """Return a random quality, from good to very bad."""
         bad = rng.random() < 0.5
         return cls(
             latency_s_mean=10 ** rng.uniform(-4, -2),
@@ -85,21 +89,21 @@ class LinkQuality:
 
 
 class _Link:
-    """One direction between two nodes."""
+    """One direction of the link between two nodes."""
 
     def __init__(self, quality: LinkQuality) -> None:
         self.quality = quality
         self.is_cut = False
         self.flapping = 0
-        """Number of the flapping that is on; 0: none."""
+        """The id of the active flapping fault, or 0."""
         self.last_arrival = 0.0
         self.last_arrivals: dict[str, float] = {}
-        """By stream."""
+        """The last arrival time on each stream."""
 
 
 @dataclass
 class _Node:
-    """What the network knows of a node: which life it is in, and who handles its messages."""
+    """The network's view of a node: its crash count and its handlers."""
 
     life: int = 0
     handler: Handler | None = None
@@ -108,11 +112,11 @@ class _Node:
     server: SimulatedServer | None = None
     context: contextvars.Context | None = None
     is_callable: bool = True
-    """False: calls to it fail, while its own calls work."""
+    """If False, inbound calls fail while outbound calls still work."""
 
 
 class _Call:
-    """One call on its way. `future` is what the caller waits for."""
+    """A call in flight. The caller waits for `future`."""
 
     def __init__(self, number: int, source: str, target: str, source_life: int, deadline: float) -> None:
         self.number = number
@@ -123,13 +127,13 @@ class _Call:
         self.future: asyncio.Future[Any] | None = None
         self.handlers: list[asyncio.Task[None]] = []
         self.name = ""
-        """What its request is called in the names of places; nothing: it has none."""
+        """The request's name in crash points, or "" if it has none."""
         self.cancels_handlers = True
-        """Whether handlers are cancelled when the caller stops waiting, as those of unary gRPC calls are."""
+        """True if the handlers are cancelled when the caller stops waiting, as in a unary gRPC call."""
 
 
 class Network:
-    """All links between all nodes. Counts faults by kind in `faults`, messages in `messages`."""
+    """All links between all nodes. `faults` and `messages` count events by kind."""
 
     def __init__(
         self,
@@ -139,9 +143,10 @@ class Network:
         quality: LinkQuality | None = None,
         trace: Trace | None = None,
     ) -> None:
-        """Make the network outside of all groups: its timers must go on when a node is paused or killed."""
-        self.on_place: Callable[[str, str], bool] = lambda node, place: False
-        """Told whenever a message comes to a place of a node's life (see `places`); true: the node is dead now."""
+        """Create the network outside all groups, so that its timers survive a paused or killed node."""
+        self.on_crash_point: Callable[[str, str], bool] = lambda node, place: False
+        """Called with the node and the crash point that a message reaches. Returns True if the node crashed.
+        """
         self.quality = quality or LinkQuality()
         self.faults: Counter[str] = Counter()
         self.messages: Counter[str] = Counter()
@@ -157,7 +162,7 @@ class Network:
         self.addresses: dict[str, str] = {}
         """The "host:port" of each node that has one. Nodes without one are called by name."""
 
-    # --- nodes ---------------------------------------------------------------------------------------------------------
+    # ---- Nodes ----
 
     def register(
         self,
@@ -167,7 +172,10 @@ class Network:
         forward: ForwardHandler | None = None,
         server: SimulatedServer | None = None,
     ) -> None:
-        """A node takes messages from now on. Call it within the node's group: handlers run there."""
+        """Start delivering messages to a node.
+
+        Call this within the node's group, where the handlers will run.
+        """
         node = self._node(name)
         node.handler = handler
         node.install_snapshot = install_snapshot
@@ -176,12 +184,12 @@ class Network:
         node.context = contextvars.copy_context()
 
     def unregister(self, name: str) -> None:
-        """A node stops taking messages, in good order: handlers that run go on and answer."""
+        """Stop delivering messages to a node. Running handlers still finish and respond."""
         node = self._node(name)
         node.handler = node.install_snapshot = node.forward = node.server = None
 
     def endpoint(self, name: str) -> Endpoint:
-        """The transport of a node's present life."""
+        """Return a transport for the node's current process."""
         return Endpoint(self, name, self._node(name).life)
 
     def node_at(self, address: str) -> str:
@@ -189,9 +197,9 @@ class Network:
         return next((name for name, own in self.addresses.items() if own == address), f"no node at {address}")
 
     def crash(self, name: str) -> None:
-        """A node is gone: nothing more leaves it, calls to it are reset or time out, its endpoint is dead.
+        """Disconnect a crashed node. Its endpoint stops working, and calls to it are reset or time out.
 
-        What runs in the node is its group's affair: kill that too.
+        The caller must also kill the node's group.
         """
         node = self._node(name)
         node.life += 1
@@ -207,15 +215,15 @@ class Network:
                 else:
                     self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
             elif call.source == name:
-                # What it has sent may still arrive; nobody waits for the answer, and the other side may notice.
+                # The request may still arrive, and the receiver may notice that the caller is gone.
                 del self._calls[call.number]
                 if call.cancels_handlers and self._rng.random() < 0.5:
                     self._at(self._arrival(self._link(name, call.target), 0), self._cancel_handlers, call)
 
-    # --- faults --------------------------------------------------------------------------------------------------------
+    # ---- Faults ----
 
     def set_quality(self, quality: LinkQuality, source: str | None = None, target: str | None = None) -> None:
-        """Change links: one direction, all from a node, all to a node, or all (also those not used yet)."""
+        """Set the quality of the matching links. With neither end given, this also sets the default."""
         if source is None and target is None:
             self.quality = quality
         for link in self._matching(source, target):
@@ -230,13 +238,13 @@ class Network:
         self.faults["slow"] += 1
 
     def cut(self, source: str, target: str) -> None:
-        """Cut one direction: messages vanish, those on their way too; nobody is told."""
+        """Cut one direction. Messages are dropped silently, including those in flight."""
         self._link(source, target).is_cut = True
         self.faults["cut"] += 1
         self._note("", f"network: cut {source} -> {target}")
 
     def set_callable(self, name: str, is_callable: bool) -> None:
-        """Block or allow calls to a node, as an inbound firewall rule does. Its own calls and their answers are unaffected."""
+        """Block or allow calls to a node, like an inbound firewall rule. Its own calls are unaffected."""
         self._node(name).is_callable = is_callable
         self._note("", f"network: {name} {'can' if is_callable else 'cannot'} be called")
 
@@ -245,11 +253,11 @@ class Network:
         return self._node(name).is_callable
 
     def isolate(self, name: str) -> None:
-        """Cut a node from all others, both ways."""
+        """Cut a node off from all others in both directions."""
         self.partition([name], [other for other in self._nodes if other != name])
 
     def partition(self, *sides: Iterable[str]) -> None:
-        """Cut all links between nodes of different sides, both ways."""
+        """Cut all links between nodes on different sides, in both directions."""
         lists = [list(side) for side in sides]
         for here in lists:
             for there in lists:
@@ -259,7 +267,7 @@ class Network:
                             self.cut(source, target)
 
     def flap(self, source: str, target: str, up_s_mean: float = 1.0, down_s_mean: float = 0.5) -> None:
-        """Cut and mend one direction again and again, for exponential times, until it is healed."""
+        """Cut and restore one direction at exponentially distributed intervals, until it is healed."""
         self._flap_number += 1
         link = self._link(source, target)
         link.flapping = self._flap_number
@@ -268,7 +276,7 @@ class Network:
         )
 
     def heal(self, source: str | None = None, target: str | None = None) -> None:
-        """Mend links and give them the network's own quality again: one direction, a node's, or all."""
+        """Restore the matching links and reset them to the network's default quality."""
         for link in self._matching(source, target):
             link.is_cut = False
             link.flapping = 0
@@ -276,7 +284,7 @@ class Network:
         self._note("", f"network: heal {source or 'all'} -> {target or 'all'}")
 
     def is_cut(self, source: str, target: str) -> bool:
-        """Whether messages in this direction vanish now."""
+        """Return True if messages in this direction are being dropped."""
         return self._link(source, target).is_cut
 
     def _flap(self, link: _Link, number: int, up_s_mean: float, down_s_mean: float) -> None:
@@ -287,13 +295,13 @@ class Network:
         mean = down_s_mean if link.is_cut else up_s_mean
         self._later(self._rng.expovariate(1 / mean), self._flap, link, number, up_s_mean, down_s_mean)
 
-    # --- messages ------------------------------------------------------------------------------------------------------
+    # ---- Messages ----
 
     def _later(self, delay: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
         return self._loop.call_at_true(self._loop.now + delay, callback, *args, context=self._context)
 
     def _at(self, when: float, callback: Callable[..., None], *args: Any) -> None:
-        # By absolute time: that of two messages of one stream must compare equal, without a rounding in between.
+        # An absolute time avoids rounding, which could reorder two messages of one stream.
         self._loop.call_at_true(when, callback, *args, context=self._context)
 
     def _node(self, name: str) -> _Node:
@@ -322,7 +330,7 @@ class Network:
             self._trace.event(node, text)
 
     def _arrival(self, link: _Link, size: int, stream: str = "") -> float:
-        """When a message of this size that starts now would be through; those of one stream do not overtake each other."""
+        """Return the arrival time of a message sent now. Messages of one stream stay in order."""
         rng = self._rng
         quality = link.quality
         latency = (
@@ -346,7 +354,7 @@ class Network:
         return arrival
 
     def _is_lost(self, link: _Link) -> bool:
-        """Whether a message vanishes now, at its start or its end."""
+        """Return True if a cut drops a message now. This is checked both on sending and on arrival."""
         if link.is_cut:
             self.faults["cut message"] += 1
             return True
@@ -355,7 +363,7 @@ class Network:
     def _send(
         self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = ""
     ) -> None:
-        """Start a message; `deliver` runs where and when it arrives."""
+        """Send a message, and call `deliver` when it arrives."""
         self.messages["sent"] += 1
         link = self._link(source, target)
         if self._is_lost(link):
@@ -375,7 +383,7 @@ class Network:
         self.messages["arrived"] += 1
         deliver(*args)
 
-    # --- calls ---------------------------------------------------------------------------------------------------------
+    # ---- Calls ----
 
     async def _call(self, endpoint: Endpoint, target: str, request: Message, timeout: float) -> Message:
         call = self._open(endpoint, target, timeout)
@@ -405,12 +413,12 @@ class Network:
         return call
 
     def _leave(self, call: _Call) -> None:
-        """A request is about to leave its node."""
-        if self.on_place(call.source, f"{call.name} {SENT}"):
+        """Reach the crash point just before a request is sent."""
+        if self.on_crash_point(call.source, f"{call.name} {SENT}"):
             raise PowerCut
 
     async def _wait(self, call: _Call, endpoint: Endpoint) -> Any:
-        """Wait for the answer until the deadline. A caller that stops waiting tells the other side, if it still can."""
+        """Wait for the response until the deadline. If the wait fails, try to cancel the remote handler."""
         assert call.future is not None
         timer = self._loop.call_at_true(call.deadline, self._time_out, call)
         try:
@@ -426,9 +434,9 @@ class Network:
         self.faults["timeout"] += 1
         self._reset(call, "no answer in time")
 
-    def _reset(self, call: _Call, why: str, refused: bool = False, lost: bool = False) -> None:
+    def _reset(self, call: _Call, reason: str, refused: bool = False, lost: bool = False) -> None:
         if call.future is not None and not call.future.done():
-            message = f"{call.target} is unreachable from {call.source}: {why}"
+            message = f"{call.target} is unreachable from {call.source}: {reason}"
             call.future.set_exception(PeerUnreachable(message, refused, lost))
 
     def _cancel_handlers(self, call: _Call) -> None:
@@ -438,12 +446,12 @@ class Network:
                 task.cancel()
 
     def _deliver(self, call: _Call, request_type: type[Message], data: bytes) -> None:
-        """A request arrives."""
+        """Start the handler of a request that has arrived."""
         node = self._node(call.target)
         if node.handler is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
-        if self.on_place(call.target, f"{call.name} {ARRIVED}"):
+        if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
         coro = self._serve(call, node, node.life, node.handler, request_type.FromString(data))
         name = f"{call.target}:{request_type.__name__}#{call.number}"
@@ -457,14 +465,14 @@ class Network:
             self._later(KEEPALIVE_S, self._reset, call, "no connection", False, False)
 
     async def _serve(self, call: _Call, node: _Node, life: int, handler: Handler, request: Message) -> None:
-        """Run a handler, in its node's group, and send its answer back."""
+        """Run a handler in its node's group, and send back the response."""
         try:
             response = await handler(request)
         except KvnodeError as error:
             self._context.run(self._answer_error, call, node, life, error)
             return
         data = response.SerializeToString()
-        if node.life == life and not self.on_place(call.target, f"{call.name} {ANSWERED}"):
+        if node.life == life and not self.on_crash_point(call.target, f"{call.name} {ANSWERED}"):
             self._context.run(
                 self._send, call.target, call.source, len(data), self._finish, call, type(response), data
             )
@@ -474,8 +482,8 @@ class Network:
             self._send(call.target, call.source, 100, self._finish_error, call, error)
 
     def _finish(self, call: _Call, response_type: type[Message], data: bytes) -> None:
-        """An answer arrives: the first one counts."""
-        if self._node(call.source).life == call.source_life and self.on_place(
+        """Complete a call with a response that has arrived. Later duplicates are ignored."""
+        if self._node(call.source).life == call.source_life and self.on_crash_point(
             call.source, f"{call.name} {HEARD}"
         ):
             return
@@ -488,12 +496,12 @@ class Network:
             copy.__dict__.update(error.__dict__, metadata=dict(error.metadata))
             call.future.set_exception(copy)
 
-    # --- clients' requests ---------------------------------------------------------------------------------------------
+    # ---- Client requests ----
 
     async def _forward(
         self, endpoint: Endpoint, target: str, request: Message, timeout: float, hops: int
     ) -> Message:
-        """A unary call that is never doubled: whoever is told "refused" may trust that the request was not handled."""
+        """Make a unary call that is never duplicated, so that a refusal proves that it was not handled."""
         call = self._open(endpoint, target, timeout)
         data = request.SerializeToString()
         call.name = name_of_message(request, forwarded=hops > 0)
@@ -513,18 +521,18 @@ class Network:
         if forward is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
-        if self.on_place(call.target, f"{call.name} {ARRIVED}"):
+        if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
 
         async def serve(request: Message) -> Message:
-            # As gRPC does it: the server counts the caller's remaining time from the arrival.
+            # As in gRPC, the server counts the timeout from the request's arrival.
             return await forward(request, timeout, hops)
 
         coro = self._serve(call, node, node.life, serve, request_type.FromString(data))
         name = f"{call.target}:{request_type.__name__}#{call.number}"
         call.handlers.append(self._loop.create_task(coro, name=name, context=node.context.copy()))
 
-    # --- snapshots -----------------------------------------------------------------------------------------------------
+    # ---- Snapshots ----
 
     async def _install_snapshot(
         self,
@@ -533,7 +541,7 @@ class Network:
         requests: AsyncIterable[InstallSnapshotRequest] | Iterable[InstallSnapshotRequest],
         timeout: float,
     ) -> InstallSnapshotResponse:
-        """One stream, in order, part after part; a lost part breaks it, as TCP does in the end."""
+        """Stream a snapshot's parts in order. A lost part breaks the stream after the keepalive timeout."""
         call = self._open(endpoint, target, timeout)
         call.name = "InstallSnapshot"
         sender = self._loop.create_task(
@@ -560,19 +568,21 @@ class Network:
                 for request in requests:
                     await self._send_part(call, parts, request.SerializeToString())
             await self._send_part(call, parts, None)
-            # An answer that gets lost breaks the connection too.
+            # A lost response also breaks the connection.
             self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
         except Exception as error:
             if call.future is not None and not call.future.done():
                 call.future.set_exception(error)
 
     async def _send_part(self, call: _Call, parts: asyncio.Queue[bytes | None], data: bytes | None) -> None:
-        """Send a part and wait until it is through: the stream's flow control."""
+        """Send a part and wait until it is delivered, which models flow control."""
         self._leave(call)
-        through = self._loop.create_future()
-        self._send(call.source, call.target, len(data or b""), self._deliver_part, call, parts, data, through)
+        delivered = self._loop.create_future()
+        self._send(
+            call.source, call.target, len(data or b""), self._deliver_part, call, parts, data, delivered
+        )
         timer = self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
-        await through
+        await delivered
         timer.cancel()
 
     def _deliver_part(
@@ -580,13 +590,13 @@ class Network:
         call: _Call,
         parts: asyncio.Queue[bytes | None],
         data: bytes | None,
-        through: asyncio.Future[None],
+        delivered: asyncio.Future[None],
     ) -> None:
-        if self.on_place(call.target, f"{call.name} {ARRIVED}"):
+        if self.on_crash_point(call.target, f"{call.name} {ARRIVED}"):
             return
         parts.put_nowait(data)
-        if not through.done():
-            through.set_result(None)
+        if not delivered.done():
+            delivered.set_result(None)
 
     def _deliver_stream(self, call: _Call, parts: asyncio.Queue[bytes | None]) -> None:
         node = self._node(call.target)
@@ -610,7 +620,7 @@ class Network:
 
 
 class Endpoint(PostsByCall):
-    """A node's way to the others: implements `kvnode.peer.transport.Transport`."""
+    """A node's simulated `kvnode.peer.transport.Transport`."""
 
     def __init__(self, network: Network, name: str, life: int) -> None:
         super().__init__()
@@ -630,8 +640,12 @@ class Endpoint(PostsByCall):
         return self._network.node_at(self._addresses[to]) if by_address else to
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """Send a request and return the answer. Raises PeerUnreachable, within `timeout` seconds, or what the handler
-        raised (errors of kvnode.errors only)."""
+        """Send a request and return its response.
+
+        Raises:
+            PeerUnreachable: No response arrived within `timeout` seconds.
+            KvnodeError: The handler raised it.
+        """
         return await self._network._call(self, self._target(to), request, timeout)
 
     async def install_snapshot(
@@ -640,22 +654,22 @@ class Endpoint(PostsByCall):
         requests: AsyncIterable[InstallSnapshotRequest] | Iterable[InstallSnapshotRequest],
         timeout: float,
     ) -> InstallSnapshotResponse:
-        """Stream a snapshot. Raises PeerUnreachable, within `timeout` seconds."""
+        """Stream a snapshot. Raise PeerUnreachable if it does not complete within `timeout` seconds."""
         return await self._network._install_snapshot(self, self._target(to), requests, timeout)
 
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        """Pass a client's request on. Raises PeerUnreachable, or the KvnodeError that the node answered."""
+        """Forward a client request. Raise PeerUnreachable, or the KvnodeError that the node returned."""
         return await self._network._forward(self, self._target(to), request, timeout, hops)
 
     def watch(self, to: str, on_response: OnResponse, on_end: OnEnd) -> AsyncWatchStream:
-        """A call of `KV.Watch`."""
+        """Open a `KV.Watch` call."""
         from .wire import SimulatedChannel
 
         channel = SimulatedChannel(self._network, self, self._target(to), f"{to}:1")
         return AsyncWatchStream(channel, f"{to}:1", on_response, on_end)
 
     async def close(self) -> None:
-        """Close: calls that wait fail, and no others begin."""
+        """Fail the calls in flight and reject new ones."""
         self.closed = True
         for call in list(self.calls.values()):
             self._network._reset(call, "the transport was closed")

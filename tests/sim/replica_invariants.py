@@ -1,7 +1,7 @@
-"""Checks from inside what a replica promises about its votes, its rejected proposals and its watch history.
+"""Invariants of a replica's votes, its failed proposals and its watch event buffer.
 
-A client sees these faults only after a rare chain of events, so each check looks at the first wrong step. The checks change
-nothing and draw no random numbers.
+A client would notice a violation only after a rare chain of events, so each check targets the first wrong
+step. The checks change no state and draw no random numbers.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ EntryId = tuple[Shard, Index, Term]
 
 
 class ReplicaInvariants:
-    """The checks of one run."""
+    """Checks the replica invariants during one run."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._is_applied: dict[EntryId, bool] = {}
-        """True for an entry that a replica has applied, and False for one that its proposer has reported as failed."""
+        """True for an entry that a replica has applied, False for one that its proposer reported as failed.
+        """
 
     def watch_replica(self, sim: SimNode, replica: Replica) -> None:
         """Install the checks in a replica."""
@@ -40,7 +41,10 @@ class ReplicaInvariants:
         self._watch_history(where, replica.machine.events)
 
     def _watch_votes(self, where: str, raft: Any) -> None:
-        """Check the answers to new candidates. A wrong grant breaks a lease, and a wrong refusal blocks elections."""
+        """Check the votes in new elections.
+
+        A wrong grant breaks a lease, and a wrong refusal blocks elections.
+        """
         on_lead = raft.on_lead
         on_request_vote = raft.on_request_vote
         promised_until = -math.inf
@@ -110,7 +114,7 @@ class ReplicaInvariants:
         replica.ready = ready_and_check
 
     def _watch_history(self, where: str, events: Any) -> None:
-        """Check that a watch cannot resume from a position before an event that the history has dropped (invariant 17)."""
+        """Check that a watch cannot resume from before an evicted event (invariant 17)."""
         forget = events.forget
 
         def forget_and_check(size_bytes: int, up_to: Index) -> Any:

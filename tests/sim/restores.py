@@ -31,9 +31,9 @@ class Backup(NamedTuple):
     chunks: list[BackupChunk]
 
 
-async def take_backup(stand: SimulatedCluster, node: str = "n1") -> Backup:
+async def take_backup(cluster: SimulatedCluster, node: str = "n1") -> Backup:
     """Back up the cluster through one node."""
-    stub = backup_stub(stand, node)
+    stub = backup_stub(cluster, node)
     file = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest(hold_ms=300), timeout=5))
     return Backup(file.header, list(file))
 
@@ -44,11 +44,11 @@ def in_cluster(
     """Run `work` in a new cluster, which is lost afterwards. Return its result."""
 
     async def main() -> Any:
-        async with await stand.client() as kv:
-            return await work(stand, kv)
+        async with await cluster.client() as kv:
+            return await work(cluster, kv)
 
-    with simulated_cluster(nodes, shards) as stand:
-        return stand.loop.run_until_complete(main())
+    with simulated_cluster(nodes, shards) as cluster:
+        return cluster.loop.run_until_complete(main())
 
 
 def in_restored_cluster(
@@ -59,10 +59,13 @@ def in_restored_cluster(
     on: Sequence[str] = ("n1",),
     allow_underreplicated: bool = False,
 ) -> Any:
-    """Restore the backup on the nodes `on`, start these, and return the result of `work`. The other nodes are empty."""
+    """Restore the backup on the nodes `on`, start them, and return the result of `work`.
+
+    The other nodes stay empty.
+    """
     loop = SimulatedLoop("restored")
     loop.until = 3_600.0
-    stand = SimulatedCluster(
+    cluster = SimulatedCluster(
         loop,
         Trace(lambda: loop.now),
         nodes=nodes,
@@ -70,35 +73,33 @@ def in_restored_cluster(
         replication_factor=min(3, nodes),
         is_founded=False,
     )
-    log_to(stand)
+    log_to(cluster)
 
     async def main() -> Any:
-        for machine in stand.nodes.values():
+        for machine in cluster.nodes.values():
             machine.clock_offset_ms = LATER_MS
-        for history, name in enumerate(on, 1_000):
-            machine = stand.nodes[name]
-            config = stand.config_of(name)
+        for generation, name in enumerate(on, 1_000):
+            machine = cluster.nodes[name]
+            config = cluster.config_of(name)
             now_ms = EPOCH_MS + LATER_MS
             cluster_map = restore.first_map(
-                config, backup.header, f"{name}-restored", history, now_ms, allow_underreplicated, False
+                config, backup.header, f"{name}-restored", generation, now_ms, allow_underreplicated, False
             )
             restore.restore(
                 config, cluster_map, backup.header, backup.chunks, machine.disk, machine.store, now_ms
             )
             machine.start()
         await asyncio.sleep(0)
-        return await work(stand)
+        return await work(cluster)
 
-    with (
-        simulated_sdk(stand),
-        unwitnessed(),
-    ):  # The witness knows only logs that it has seen from their first entry.
+    # The invariant checker can follow only logs that it has seen from their first entry.
+    with simulated_sdk(cluster), unwitnessed():
         try:
             result = loop.run_until_complete(main())
             assert not loop.unhandled, loop.unhandled
-            assert not any(machine.failed for machine in stand.nodes.values())
+            assert not any(machine.failed for machine in cluster.nodes.values())
             return result
         finally:
-            stand.over = True
+            cluster.over = True
             loop.shut_down()
             forget_configured_loggers()

@@ -1,12 +1,11 @@
-"""Is there one order of all transactions that explains what they saw, and does it keep to real time? Strict serializability.
+"""Checks a history of transactions for strict serializability.
 
-Owns: the record of transactions as their clients saw them (`Transactions`), the graph of their dependencies, and the words for
-a cycle. Never: searches. Revisions order the versions of each key, so the graph is known, and a cycle in it proves that there
-is no such order (Adya 1999; Kingsbury & Alvaro, "Elle", 2020). A strong operation on one key is a transaction too, and so is
-an eventual write that was seen by somebody.
+Revisions order the versions of each key, so the dependency graph is known and no search is needed. A cycle in
+the graph proves that no serial order respects real time (Adya 1999; Kingsbury & Alvaro, "Elle", 2020). A
+strong single-key operation counts as a transaction, and so does an eventual write that was observed.
 
-Invariants: every value is written by one transaction only, so that who saw a value knows who wrote it. A transaction without an
-answer counts as committed if something that it wrote was seen, else as if it had not been.
+Every value is written by only one transaction, so a read identifies its writer. A transaction without a
+response counts as committed if one of its writes was observed, and is otherwise ignored.
 """
 
 from __future__ import annotations
@@ -21,21 +20,21 @@ from typing import NamedTuple
 from .history import Kind, Operation, Outcome, Violation
 
 CYCLES_COMPARED_MAX = 50
-"""Of so many cycles the shortest is shown."""
+"""The number of cycles among which the shortest is reported."""
 
 Writes = dict[bytes, bytes | None]
-"""Key -> value; None: a deletion."""
+"""The value written to each key, or None for a delete."""
 
 
 class Seen(NamedTuple):
-    """What a transaction saw of a key."""
+    """A transaction's observation of a key."""
 
     value: bytes | None
-    """None: absent, or not told."""
+    """None if the key was absent or its value was not reported."""
     revision: int
-    """0: absent."""
+    """0 if the key was absent."""
     version: int = 0
-    """Writes since the key was created; 0: absent, or not told."""
+    """The number of writes since the key was created. 0 if it was absent or this was not reported."""
 
 
 @dataclass
@@ -47,35 +46,35 @@ class Transaction:
     then: Writes
     otherwise: Writes
     expected: dict[bytes, int]
-    """Revisions that it compares: `then` is taken only where they hold."""
+    """The revisions that the transaction compares. The `then` branch runs only if all of them match."""
     invoked: int = 0
-    """Place in the order of events."""
+    """The position of the invocation in the order of events."""
     invoked_at: float = 0.0
     answered: int | None = None
     answered_at: float | None = None
     outcome: Outcome = Outcome.PENDING
     succeeded: bool | None = None
-    """Which branch was taken, where that is known."""
+    """True if the `then` branch ran, False if `otherwise` ran, and None if that is unknown."""
     reads: dict[bytes, Seen] = field(default_factory=dict)
     prefixes: list[bytes] = field(default_factory=list)
-    """All keys with one of these that are not among `reads` were absent."""
+    """The scanned prefixes. A key under one of them that is not in `reads` was absent."""
     revisions: dict[bytes, int] = field(default_factory=dict)
-    """Of what it wrote, as far as they are known."""
+    """The known revisions of the transaction's writes."""
     note: str = ""
 
     @property
     def is_open(self) -> bool:
-        """Whether nobody told if it took place."""
+        """True if the client never learned the outcome."""
         return self.outcome in (Outcome.PENDING, Outcome.UNKNOWN)
 
     @property
-    def took_place(self) -> bool:
-        """Whether it certainly did: it was acknowledged, or something that it wrote was seen."""
+    def is_committed(self) -> bool:
+        """True if the transaction was acknowledged or one of its writes was observed."""
         return self.outcome is Outcome.OK or bool(self.revisions)
 
     @property
     def writes(self) -> Writes:
-        """What it wrote, where the branch is known."""
+        """The writes of the branch that ran, or none if the branch is unknown."""
         return {} if self.succeeded is None else self.then if self.succeeded else self.otherwise
 
     def __str__(self) -> str:
@@ -84,12 +83,16 @@ class Transaction:
         wrote = ", ".join(
             f"{key.decode()}@{self.revisions.get(key, '?')}" for key in self.writes or self.then
         )
-        facts = f"saw {seen or 'nothing'}; {'would write' if self.succeeded is None else 'wrote'} {wrote or 'nothing'}"
-        return f"T{self.id} [{self.invoked_at:.6f}{end} s, {self.client}, {self.outcome}] {facts} {self.note}".rstrip()
+        facts = (
+            f"saw {seen or 'nothing'}; "
+            f"{'would write' if self.succeeded is None else 'wrote'} {wrote or 'nothing'}"
+        )
+        head = f"T{self.id} [{self.invoked_at:.6f}{end} s, {self.client}, {self.outcome}]"
+        return f"{head} {facts} {self.note}".rstrip()
 
 
 class Transactions:
-    """Every transaction of a run, in order. `clock` gives virtual seconds."""
+    """All transactions of a run, in invocation order. `clock` returns virtual seconds."""
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0) -> None:
         self.all: list[Transaction] = []
@@ -103,7 +106,7 @@ class Transactions:
         otherwise: Writes | None = None,
         expected: dict[bytes, int] | None = None,
     ) -> Transaction:
-        """A client asks. Call it before the request leaves."""
+        """Record an invocation. Call this before the request is sent."""
         transaction = Transaction(len(self.all), client, then or {}, otherwise or {}, expected or {})
         self._events += 1
         transaction.invoked, transaction.invoked_at = self._events, self._clock()
@@ -118,18 +121,18 @@ class Transactions:
         *,
         succeeded: bool = True,
     ) -> None:
-        """It took place."""
+        """Record that the transaction committed."""
         transaction.succeeded = succeeded
         transaction.reads.update(reads or {})
         transaction.revisions.update(revisions or {})
         self._answer(transaction, Outcome.OK, "")
 
     def fail(self, transaction: Transaction, note: str = "") -> None:
-        """It definitely did not and will not take place."""
+        """Record that the transaction did not and will not commit."""
         self._answer(transaction, Outcome.FAILED, note)
 
     def unknown(self, transaction: Transaction, note: str = "") -> None:
-        """It may take place at any time, or never."""
+        """Record that the transaction may commit at any time, or never."""
         self._answer(transaction, Outcome.UNKNOWN, note)
 
     def _answer(self, transaction: Transaction, outcome: Outcome, note: str) -> None:
@@ -142,15 +145,15 @@ class Transactions:
 
 
 def check_serializability(transactions: Sequence[Transaction]) -> list[Violation]:
-    """What proves that the transactions were not executed one after the other, within their calls and answers.
+    """Return the evidence that no serial order of the transactions respects real time.
 
-    Completes the transactions without an answer by what others saw of them.
+    Transactions without a response are updated in place from what others observed of them.
     """
-    violations = _identify(transactions)
-    placed = [t for t in transactions if t.took_place]
-    _complete(placed)
+    violations = _identify_writers(transactions)
+    committed = [t for t in transactions if t.is_committed]
+    _add_implied_reads(committed)
     versions: dict[bytes, dict[int, Transaction]] = {}
-    for transaction in placed:
+    for transaction in committed:
         for key, revision in transaction.revisions.items():
             other = versions.setdefault(key, {}).setdefault(revision, transaction)
             if other is not transaction:
@@ -159,14 +162,14 @@ def check_serializability(transactions: Sequence[Transaction]) -> list[Violation
                 )
     if violations:
         return violations
-    cycle = _shortest_cycle(_dependencies(placed, transactions, versions))
+    cycle = _shortest_cycle(_dependencies(committed, transactions, versions))
     return [] if cycle is None else [Violation("strict serializability", _explain(cycle, transactions))]
 
 
-def _complete(placed: Sequence[Transaction]) -> None:
-    """What follows from what they were told: the comparisons held, and who listed keys saw that the others were absent."""
-    written = dict.fromkeys(key for transaction in placed for key in transaction.revisions)
-    for transaction in placed:
+def _add_implied_reads(committed: Sequence[Transaction]) -> None:
+    """Add the implied reads: a successful comparison saw its revision, and a scan saw the absent keys."""
+    written = dict.fromkeys(key for transaction in committed for key in transaction.revisions)
+    for transaction in committed:
         if transaction.succeeded:
             for key, revision in transaction.expected.items():
                 transaction.reads.setdefault(key, Seen(None, revision))
@@ -180,8 +183,8 @@ def _at(key: bytes, revision: int) -> str:
     return f"key {key!r} at revision {revision}"
 
 
-def _identify(transactions: Sequence[Transaction]) -> list[Violation]:
-    """Tells who wrote what was seen, and thereby which transactions without an answer took place."""
+def _identify_writers(transactions: Sequence[Transaction]) -> list[Violation]:
+    """Find the writer of each observed value, which shows which transactions without a response committed."""
     violations = []
     writers = {
         (key, value): (transaction, branch)
@@ -197,11 +200,11 @@ def _identify(transactions: Sequence[Transaction]) -> list[Violation]:
             what = f"{_at(key, seen.revision)} is {seen.value[:40]!r}"
             writer, branch = writers.get((key, seen.value), (None, None))
             if writer is None:
-                violations.append(Violation("a value was written by somebody", f"{what}; {reader}"))
+                violations.append(Violation("every value read was written", f"{what}; {reader}"))
                 continue
             if writer.outcome is Outcome.FAILED:
                 violations.append(
-                    Violation("definite means definite", f"{what}, seen by {reader}, of {writer}")
+                    Violation("a definite failure has no effect", f"{what}, seen by {reader}, of {writer}")
                 )
                 continue
             if writer.succeeded not in (None, branch):
@@ -215,29 +218,29 @@ def _identify(transactions: Sequence[Transaction]) -> list[Violation]:
     return violations
 
 
-# --- the graph ---------------------------------------------------------------------------------------------------------
+# ---- The dependency graph ----
 
 Edges = dict[int, dict[int, str]]
-"""What must come before what, and why."""
+"""For each transaction, the transactions that must follow it and the reason for each."""
 
 
 def _dependencies(
-    placed: Sequence[Transaction],
+    committed: Sequence[Transaction],
     transactions: Sequence[Transaction],
     versions: Mapping[bytes, Mapping[int, Transaction]],
 ) -> Edges:
-    edges: Edges = {transaction.id: {} for transaction in placed}
+    edges: Edges = {transaction.id: {} for transaction in committed}
 
-    def before(first: Transaction, second: Transaction, why: str) -> None:
+    def before(first: Transaction, second: Transaction, reason: str) -> None:
         if first is not second:
-            edges[first.id].setdefault(second.id, why)
+            edges[first.id].setdefault(second.id, reason)
 
     orders = {key: sorted(writers) for key, writers in versions.items()}
     for key, order in orders.items():
         for revision, following in itertools.pairwise(order):
-            why = f"wrote {key!r} at revision {revision}, and at {following} it was overwritten by"
-            before(versions[key][revision], versions[key][following], why)
-    # Whoever finds nothing where something may have been deleted does not know which absence it saw.
+            reason = f"wrote {key!r} at revision {revision}, and at {following} it was overwritten by"
+            before(versions[key][revision], versions[key][following], reason)
+    # If a key may have been deleted, a read of its absence could belong to several points in its history.
     deleted = {
         key
         for t in transactions
@@ -245,7 +248,7 @@ def _dependencies(
         for key, value in writes.items()
         if value is None
     }
-    for reader in placed:
+    for reader in committed:
         for key, seen in reader.reads.items():
             if key not in versions or (not seen.revision and key in deleted):
                 continue
@@ -255,21 +258,23 @@ def _dependencies(
                     reader,
                     f"wrote {key!r} at revision {seen.revision}, which was seen by",
                 )
-            place = bisect_right(orders[key], seen.revision)
-            if place < len(orders[key]):
-                following = orders[key][place]
-                why = f"saw {key!r} at revision {seen.revision}, before revision {following} was written by"
-                before(reader, versions[key][following], why)
-    _keep_real_time(placed, before)
+            position = bisect_right(orders[key], seen.revision)
+            if position < len(orders[key]):
+                following = orders[key][position]
+                reason = (
+                    f"saw {key!r} at revision {seen.revision}, before revision {following} was written by"
+                )
+                before(reader, versions[key][following], reason)
+    _add_real_time_edges(committed, before)
     return edges
 
 
-def _keep_real_time(
-    placed: Sequence[Transaction], before: Callable[[Transaction, Transaction, str], None]
+def _add_real_time_edges(
+    committed: Sequence[Transaction], before: Callable[[Transaction, Transaction, str], None]
 ) -> None:
-    """Who was answered before another one began comes before it; what follows from other such pairs is left out."""
-    events = [(t.invoked, False, t) for t in placed] + [
-        (t.answered, True, t) for t in placed if t.outcome is Outcome.OK
+    """Add an edge from each acknowledged transaction to those invoked later, omitting transitive edges."""
+    events = [(t.invoked, False, t) for t in committed] + [
+        (t.answered, True, t) for t in committed if t.outcome is Outcome.OK
     ]
     latest: dict[int, Transaction] = {}
     preceding: dict[int, list[Transaction]] = {}
@@ -277,18 +282,20 @@ def _keep_real_time(
         if not is_answer:
             preceding[transaction.id] = list(latest.values())
             for earlier in latest.values():
-                before(earlier, transaction, "was answered before the call of")
+                before(earlier, transaction, "completed before the invocation of")
         else:
             for earlier in preceding[transaction.id]:
                 latest.pop(earlier.id, None)
             latest[transaction.id] = transaction
 
 
-# --- cycles ------------------------------------------------------------------------------------------------------------
+# ---- Cycles ----
 
 
 def _shortest_cycle(edges: Edges) -> list[tuple[int, str]] | None:
-    """One of the shortest cycles among the first transactions that are in one: (transaction, what it did to the next)."""
+    """Return a short cycle as (transaction id, reason for the edge to the next one), or None if there is
+    none.
+    """
     cyclic = _cyclic(edges)
     found: list[list[tuple[int, str]]] = []
     for start in cyclic:
@@ -302,12 +309,12 @@ def _shortest_cycle(edges: Edges) -> list[tuple[int, str]] | None:
                     queue.append(following)
         if start not in came_from:
             continue
-        place = start
+        position = start
         cycle = []
-        while not cycle or place != start:
-            earlier = came_from[place]
-            cycle.append((earlier, edges[earlier][place]))
-            place = earlier
+        while not cycle or position != start:
+            earlier = came_from[position]
+            cycle.append((earlier, edges[earlier][position]))
+            position = earlier
         found.append(cycle[::-1])
         if len(found) == CYCLES_COMPARED_MAX:
             break
@@ -315,7 +322,7 @@ def _shortest_cycle(edges: Edges) -> list[tuple[int, str]] | None:
 
 
 def _cyclic(edges: Edges) -> dict[int, None]:
-    """What is in a cycle, or between two: the rest is peeled off, sources first, then sinks."""
+    """Return the transactions in or between cycles, by repeatedly removing sources and then sinks."""
     left = dict.fromkeys(edges)
     for _ in range(2):
         incoming = dict.fromkeys(left, 0)
@@ -344,8 +351,8 @@ def _cyclic(edges: Edges) -> dict[int, None]:
 def _explain(cycle: Sequence[tuple[int, str]], transactions: Sequence[Transaction]) -> str:
     by_id = {transaction.id: transaction for transaction in transactions}
     arrows = [
-        f"T{transaction} {why} T{cycle[(place + 1) % len(cycle)][0]}"
-        for place, (transaction, why) in enumerate(cycle)
+        f"T{transaction} {reason} T{cycle[(position + 1) % len(cycle)][0]}"
+        for position, (transaction, reason) in enumerate(cycle)
     ]
     members = [str(by_id[transaction]) for transaction, _ in cycle]
     return "\n  ".join(
@@ -353,11 +360,11 @@ def _explain(cycle: Sequence[tuple[int, str]], transactions: Sequence[Transactio
     )
 
 
-# --- one key at a time -------------------------------------------------------------------------------------------------
+# ---- Projection onto single keys ----
 
 
 def project(transactions: Iterable[Transaction], shard_of: Callable[[bytes], int]) -> list[Operation]:
-    """The transactions as operations on single keys, for the checks of those: with deletions, which the graph cannot place."""
+    """Convert transactions into single-key operations, whose checkers also cover deletes."""
     operations: list[Operation] = []
 
     def add(

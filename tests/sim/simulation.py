@@ -1,8 +1,8 @@
-"""One run: a seed and a scenario in, a verdict out. Two phases, as in TigerBeetle's VOPR: safety under faults, then a majority
-is healed and must make progress; at the end everything is healed and must agree.
+"""Runs one simulation, which is fully determined by its seed and scenario.
 
-Owns: the order of the phases, the demands of the second, the checks at the end. Never: takes anything but seed and scenario
-into account, so that both replay a run exactly.
+The phases follow TigerBeetle's VOPR. First, safety is checked under random faults. Then a majority is healed
+and must make progress. Finally all nodes are healed, the replicas must converge, and the recorded histories
+are checked.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from .linearizability import check_linearizability
 from .loop import SimulatedLoop, SimulationError, run
 from .named_crash_points import unlisted
 from .network import KEEPALIVE_S
-from .outcomes import check_fates, check_outcomes
+from .outcomes import check_outcomes, check_statuses
 from .sdk_client import SdkClient, simulated_sdk
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
 from .successors import Legacy, Successor
@@ -68,25 +68,25 @@ STEPS_MAX = 6_000_000
 
 
 class Mix(NamedTuple):
-    """The workloads that a scenario has besides the ordinary clients."""
+    """The workloads that a scenario runs in addition to the ordinary clients."""
 
     transactions: bool = False
-    """Whether every run has transactions, and not only half of them."""
+    """True if every run has transactions. Otherwise half of the runs have them."""
     sums: bool = False
     watchers: int = 0
     holders: int = 0
     backup_pause_s_mean: float = 0.0
-    """The pause between two backups; 0 if none are taken."""
+    """The mean pause between backups, or 0 for no backups."""
     access: bool = False
     queues: bool = False
     small_disks: bool = False
     is_light: bool = False
-    """Whether the ordinary clients are few and slow. Half of them then use the SDK in every run."""
+    """True if the ordinary clients are few and slow. Half of them then use the SDK in every run."""
     think_time_factor: float = 1.0
     is_contended: bool = False
-    """Whether all transactions use the same few keys, which also get many eventual writes."""
+    """True if all transactions use the same few keys, which also get many eventual writes."""
     holder_pause_probability: float = 0.0
-    """The probability that a process is paused beyond its lock's TTL when it has acquired the lock."""
+    """The probability that a process is paused beyond the TTL of a lock that it has just acquired."""
     fault_time_s_max: float = 20.0
 
 
@@ -114,7 +114,7 @@ MIXES = {
     ),
 }
 MIGRATIONS = ("restore", "import")
-"""The ways in which a second cluster takes over the data of a lost one. The second cluster goes through all phases."""
+"""The ways in which a second cluster takes over a lost one's data. It then goes through all phases."""
 
 
 def migration_of(scenario: str, seed: int | str) -> str:
@@ -125,23 +125,23 @@ def migration_of(scenario: str, seed: int | str) -> str:
 
 
 class Background(Protocol):
-    """A workload that makes its checks while it runs."""
+    """A workload that checks its own results while it runs."""
 
     def start(self) -> None:
-        """Start its clients."""
+        """Start the workload's clients."""
 
     async def stop(self) -> None:
-        """Wait for their last answers."""
+        """Stop the clients and wait for their outstanding requests."""
 
 
 @dataclass
 class Result:
-    """How a run ended."""
+    """The verdict and the statistics of one run."""
 
     seed: str
     scenario: str
     without: tuple[str, ...] = ()
-    """Kinds of faults, and parts of the work, that were left out."""
+    """The fault kinds and workloads that were disabled."""
     trace_hash: str = ""
     simulated_s: float = 0.0
     real_s: float = 0.0
@@ -150,20 +150,20 @@ class Result:
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     places: Counter[str] = field(default_factory=Counter)
-    """How often each named place was reached…"""
-    deaths: Counter[str] = field(default_factory=Counter)
-    """… and how often somebody died there."""
+    """The number of visits to each crash point."""
+    crashes: Counter[str] = field(default_factory=Counter)
+    """The number of crashes at each crash point."""
     violations: list[Violation] = field(default_factory=list)
     tail: str = ""
 
     @property
     def ok(self) -> bool:
-        """Whether every check passed."""
+        """True if every check passed."""
         return not self.violations
 
 
 class Simulation:
-    """The phases of one run."""
+    """Drives one cluster through the phases of a run."""
 
     def __init__(
         self,
@@ -174,12 +174,15 @@ class Simulation:
         migration: str = "",
         legacy: Legacy | None = None,
     ) -> None:
-        """Both clusters of a migration get `migration`, and the second one also gets `legacy`."""
+        """Build the cluster and workloads.
+
+        Both clusters of a migration get `migration`, the second also `legacy`.
+        """
         rng = loop.random("shape")
         mix = MIXES.get(scenario, Mix())
-        self._is_doomed = bool(migration) and legacy is None
+        self._will_be_lost = bool(migration) and legacy is None
         self.legacy: Legacy | None = None
-        """The remains of the first cluster of a migration."""
+        """The data and tokens that survive the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup", "contention") else (1, 2, 4))
         leases = True if scenario == "leases" else None
@@ -251,12 +254,12 @@ class Simulation:
             self.fault_time /= 2
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.timeout_ms_max / 1000
-        # A snapshot on a connection that died is given up only by the keepalive.
+        # Only the keepalive aborts a snapshot on a dead connection.
         self.progress_bound = 10.0 + KEEPALIVE_S + 4 * election_s + detection_s
         self.progress_bound += self.world.config.transactions.push_after_ms / 1000
 
     async def run(self) -> None:
-        """All phases."""
+        """Run all phases."""
         with self.releases.installed() if self.scenario == "levels" else nullcontext():
             await self._run()
 
@@ -284,22 +287,22 @@ class Simulation:
         await faults
         if world.violations:
             return
-        if self._is_doomed:
+        if self._will_be_lost:
             await self._lose_cluster()
             return
         if self._successor is not None:
-            self.faults.heal()  # A new cluster needs all its nodes once.
+            self.faults.heal()  # Bootstrapping a new cluster needs all its nodes.
             await self._demand_progress("in the new cluster", [])
             await self._successor.finish(self.progress_bound)
         await self.releases.stop()
-        dead = await self._break_off() or self._dead()
+        dead = await self._interrupt_membership_change() or self._choose_dead()
         world.note("", f"a majority is healed; dead: {dead}")
         self.faults.heal(dead)
         await self._demand_progress("with a majority healed", dead)
         if self.scenario == "members":
             await world.sleep(
                 self.rng.choice((0.0, 8.0))
-            )  # (Who comes back may not know anybody who leads by then.)
+            )  # After a long absence, a returning node may not know any of the current leaders.
         world.note("", "all are healed")
         self.faults.heal()
         if self.scenario == "levels":
@@ -331,14 +334,15 @@ class Simulation:
             self.watchers.stop_writing,
             partial(self.holders.stop, self.progress_bound),
         ]
-        if self._is_light:  # One after the other, the many workloads would keep each other running for long.
+        # Stopped one by one, the many workloads would keep each other busy for a long time.
+        if self._is_light:
             await asyncio.gather(*(stop() for stop in stops))
         else:
             for stop in stops:
                 await stop()
 
     async def _lose_cluster(self) -> None:
-        """Keep one of the last backups, and the tokens of clients that have seen later writes."""
+        """Record what survives the cluster: a recent backup, and tokens that cover later writes."""
         world = self.world
         self.faults.heal()
         client = SdkClient(world, "last watcher", self.loop.random("last watcher"))
@@ -346,28 +350,31 @@ class Simulation:
         until = self.loop.now + self.progress_bound
         while self.legacy is None and not world.violations:
             if self.loop.now > until:
-                world.violate("progress", "the healed cluster gives no backup, or no watch")
+                world.violate("progress", "the healed cluster completed no backup or no watch")
             await world.sleep(0.2)
             if self.backups.files and self.backups.session_token:
                 with suppress(KvError):
                     async with client.kv.watch(prefix=CHAIN, snapshot=True) as watch:
                         watched = {}
-                        while (told := await watch.next(0.05)) is not None:
-                            if isinstance(told, Change):
-                                watched[told.key] = told.value
+                        while (event := await watch.next(0.05)) is not None:
+                            if isinstance(event, Change):
+                                watched[event.key] = event.value
                         self.legacy = Legacy(
                             backup=self.rng.choice(self.backups.files[-3:]),
                             access_token=world.sdk_token,
                             session_token=self.backups.session_token,
-                            watch_token=watch.token,
+                            watch_token=watch.resume_token,
                             watched=watched,
                             revisions=world.witness.revisions,
                             fencing_token=self.holders.fencing_token,
                             newest_in_queues=self.queues.newest,
                         )
 
-    async def _break_off(self) -> list[str]:
-        """Where members change: one of the changes is broken off before the majority is healed, and that is all that is ill."""
+    async def _interrupt_membership_change(self) -> list[str]:
+        """In the `members` scenario, interrupt a membership change as the only fault.
+
+        Return the nodes to keep down.
+        """
         if self.scenario != "members" or self.rng.random() < 0.3:
             return []
         self.faults.heal()
@@ -376,14 +383,14 @@ class Simulation:
             [] if self.faults.operators.misses_somebody else await self.faults.operators.break_off_a_change()
         )
 
-    def _dead(self) -> list[str]:
-        """A minority of every shard's replicas, lost disks counted."""
+    def _choose_dead(self) -> list[str]:
+        """Choose the nodes to keep down. Together with lost disks, they are a minority of every shard."""
         count = (self.world.config.cluster.replication_factor - 1) // 2
         lost = [node.name for node in self.world.nodes.values() if node.lost or node.damage]
         others = [name for name, node in self.world.nodes.items() if name not in lost and node.belongs]
         return self.rng.sample(others, max(0, self.rng.randint(0, count) - len(lost)))
 
-    # ---- progress and agreement -------------------------------------------------------------------------------------
+    # ---- Liveness and convergence ----
 
     async def _demand_progress(self, when: str, dead: list[str]) -> None:
         nodes = self.world.nodes.items()
@@ -391,7 +398,9 @@ class Simulation:
         await demand_progress(self.world, when, through, self.progress_bound)
 
     async def _demand_progress_without_calls_to_a_leader(self) -> None:
-        """Block all calls to the leader of shard 0: clients of the other nodes must be served again (invariant 4)."""
+        """Block all calls to the leader of shard 0, and require progress through the other nodes (invariant
+        4).
+        """
         world = self.world
         leaders = [
             sim.name
@@ -408,11 +417,11 @@ class Simulation:
         start = self.loop.now
         while (different := disagreement(world) or unsettled(world)) and not world.violations:
             if self.loop.now - start > 2 * self.progress_bound:
-                world.violate("agreement once all are healed", different)
+                world.violate("replicas converge after healing", different)
                 return
             await world.sleep(0.1)
         world.note("", f"agreed after {self.loop.now - start:.3f} s")
-        # A log is cut when its shard is flushed, and what a snapshot needs is kept until it arrived, or its connection died.
+        # Compaction waits for a flush, and for each snapshot in flight to arrive or lose its connection.
         start = self.loop.now
         while (unbounded := self._unbounded_log()) and not world.violations:
             if self.loop.now - start > 2 * self.progress_bound:
@@ -422,22 +431,22 @@ class Simulation:
             await world.sleep(world.config.storage.flush_interval_s + 3.0)
 
     async def _drain(self) -> None:
-        """Nobody asks anything any more (but for copies that were long on their way): soon nothing waits."""
+        """Check that all queues drain once the clients have stopped."""
         start = self.loop.now
         while left := self.world.witness.bounds.undrained():
             if self.loop.now - start > self.progress_bound:
-                self.world.violate("queues drain when nobody asks", left)
+                self.world.violate("queues drain when idle", left)
                 return
             await self.world.sleep(0.1)
 
     def _unbounded_log(self) -> str:
-        """A log that is longer than it need be; empty: none."""
+        """Describe a Raft log or WAL that is longer than necessary. Return "" if there is none."""
         config = self.world.config
         for sim in self.world.live():
             assert sim.node is not None
             for shard, replica in sim.node.replicas.items():
                 log = replica.raft.log
-                # (What follows a snapshot that is on its way is kept until it has arrived.)
+                # The entries after a snapshot in flight are retained until it arrives.
                 floor = leader.snapshot_floor(replica.raft)
                 kept_from = log.last_index if floor is None else min(floor, log.last_index)
                 if kept_from - log.offset > config.replication.entries_retained + 50:
@@ -447,7 +456,7 @@ class Simulation:
                 return f"{sim.name}: {sim.node.core.wal.size_bytes} bytes of at most {bound}"
         return ""
 
-    # ---- the checks -------------------------------------------------------------------------------------------------
+    # ---- Final checks ----
 
     def _check_end(self) -> None:
         world = self.world
@@ -458,31 +467,33 @@ class Simulation:
         for write in workload.eventual:
             outcome = workload.outcome_of(write)
             operation = write.operation
-            # The node that lost its disk begins to count anew: its writes' ids name others', and one alone had them.
-            doubtful = any(name in lost for name in write.operation_id.split(".")[1:2])
-            if not doubtful:
+            # A node that lost its disk restarts its sequence numbers, so its operation ids are ambiguous. It
+            # may also have held the only copy of a write.
+            is_ambiguous = any(name in lost for name in write.operation_id.split(".")[1:2])
+            if not is_ambiguous:
                 outcomes.setdefault(operation.shard, []).append(outcome)
             if operation.outcome == "pending":
                 revision = (
-                    outcome.revision if outcome.state is EventualState.APPLIED and not doubtful else None
+                    outcome.revision if outcome.state is EventualState.APPLIED and not is_ambiguous else None
                 )
                 if revision is None and operation.value is not None:
-                    revision = world.witness.placed_values.get(operation.value)
+                    revision = world.witness.eventual_revisions.get(operation.value)
                 if (
                     revision is None
                     and write.operation_id
                     and outcome.state is EventualState.SUPERSEDED
-                    and not doubtful
+                    and not is_ambiguous
                 ):
                     workload.history.fail(operation, "superseded")
                 elif revision is None and operation.value is not None:
-                    workload.history.fail(operation, "without a place at the end")
+                    workload.history.fail(operation, "never sequenced")
                 else:
                     workload.history.unknown(operation, "eventual", revision=revision)
-            elif operation.value is not None and operation.value in world.witness.placed_values:
+            elif operation.value is not None and operation.value in world.witness.eventual_revisions:
                 found.append(
                     Violation(
-                        "definite means definite", f"{kind_of(operation)} took effect: {operation.note}"
+                        "a definite failure has no effect",
+                        f"{kind_of(operation)} took effect: {operation.note}",
                     )
                 )
         for shard in range(world.config.cluster.shards):
@@ -497,16 +508,16 @@ class Simulation:
             )
         found += check_read_your_writes(world, workload)
         found += check_writes_follow_reads(world, workload)
-        found += check_fates(world, workload)
+        found += check_statuses(world, workload)
         found += check_weak_reads(
-            workload.weak_reads, workload.history.operations, world.witness.placed_values
+            workload.weak_reads, workload.history.operations, world.witness.eventual_revisions
         )
         found += world.witness.transaction_promises.check()
         found += check_revision_order(workload.history.operations)
         if not found:
-            # (Keys of transactions are checked with all that happens to them.)
-            mine = [o for o in workload.history.operations if not self.transactions.has(o.key)]
-            report = check_linearizability(mine)
+            # The transaction workload checks all operations on its own keys.
+            operations = [o for o in workload.history.operations if not self.transactions.has(o.key)]
+            report = check_linearizability(operations)
             world.counts["operations in linearizations"] += sum(key.operations for key in report.keys)
             found += [Violation("linearizability", str(failure)) for failure in report.failures]
         self._report(found)
@@ -519,22 +530,22 @@ class Simulation:
 def check_weak_reads(
     reads: Sequence[WeakRead], operations: Sequence[Operation], placed: Mapping[bytes, int]
 ) -> list[Violation]:
-    """Whatever level a read has, it shows what somebody wrote to the key, where the log has it. `placed`: the places of
-    eventual writes, by value."""
+    """Check that each weak read shows a value that was written to its key, at the right revision.
+
+    `placed` maps the value of each applied eventual write to its revision.
+    """
     writers = {operation.value: operation for operation in operations if operation.kind is Kind.PUT}
     found = []
     for read in reads:
         writer = writers.get(read.value)
         if writer is None or writer.key != read.key:
-            found.append(Violation("a value was written by somebody", str(read)))
+            found.append(Violation("every value read was written", str(read)))
             continue
-        if writer.outcome is Outcome.FAILED and not writer.note.startswith(("superseded", "without a place")):
-            found.append(Violation("definite means definite", f"{read}: {writer.answer()}"))
-        place = placed.get(read.value, writer.revision if writer.outcome is Outcome.OK else None)
-        if not read.tentative and place is not None and place != read.revision:
-            found.append(
-                Violation("a read tells the revision of what it shows", f"{read}, written at {place}")
-            )
+        if writer.outcome is Outcome.FAILED and not writer.note.startswith(("superseded", "never sequenced")):
+            found.append(Violation("a definite failure has no effect", f"{read}: {writer.answer()}"))
+        revision = placed.get(read.value, writer.revision if writer.outcome is Outcome.OK else None)
+        if not read.tentative and revision is not None and revision != read.revision:
+            found.append(Violation("a read reports its value's revision", f"{read}, written at {revision}"))
     return found
 
 
@@ -546,9 +557,9 @@ def simulate(
     tail: int = 200,
     without: Sequence[str] = (),
 ) -> Result:
-    """Runs one seed. Never raises for what the cluster did; everything is in the result.
+    """Run one seed. Violations are returned in the result and never raised.
 
-    `without`: kinds of faults, and parts of the clients' work ("transactions"), that are left out; it is another run then.
+    `without` names fault kinds and workloads ("transactions", "sdk") to disable, which changes the schedule.
     """
     result = Result(str(seed), scenario, tuple(without))
     started = time.perf_counter()
@@ -567,8 +578,8 @@ def simulate(
 def _run_cluster(
     result: Result, name: str, phases: Callable[[SimulatedLoop, Trace], Any], sink: TextIO | None, tail: int
 ) -> Any:
-    """Run the phases of one cluster on a loop of its own, add what happened to `result`, and return the phases."""
-    kept: list[tuple[Simulation | Founding | Filling, Trace]] = []
+    """Run one cluster's phases on a new loop, add the outcome to `result`, and return the phases object."""
+    started_runs: list[tuple[Simulation | Founding | Filling, Trace]] = []
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)
@@ -577,7 +588,7 @@ def _run_cluster(
                 "", f"a new cluster replaces the lost one, whose trace has the hash {result.trace_hash}"
             )
         simulation = phases(loop, trace)
-        kept.append((simulation, trace))
+        started_runs.append((simulation, trace))
         try:
             with simulated_sdk(simulation.world):
                 await simulation.run()
@@ -585,41 +596,44 @@ def _run_cluster(
             result.trace_hash = trace.hash()
             result.simulated_s += loop.now
             result.steps += loop.steps
-            gc.collect()  # What a task died of is told when the task is gone; some are held by what they died of.
+            # A task's exception is reported only when the task is freed, which a reference cycle may delay.
+            gc.collect()
             unhandled = [line for line in loop.unhandled if "PowerCut" not in line]
             for line in unhandled[:5]:
-                simulation.world.violate("no error goes unnoticed", line)
+                simulation.world.violate("no unhandled exceptions", line)
             loop.unhandled.clear()
             simulation.world.over = True
 
     fuzz = _fuzz(result.seed)
     try:
-        # (Where all clients want one key, small bounds would refuse most of them.)
+        # When all clients use one key, small limits would reject most of their requests.
         with nullcontext() if result.scenario == "hot" else small_bounds(random.Random(f"{name}/bounds")):
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
-        result.violations.append(Violation("the run ends", str(error)[:3000]))
+        result.violations.append(Violation("the run terminates", str(error)[:3000]))
     except Exception as error:
         import traceback
 
         result.violations.append(Violation("the harness works", "".join(traceback.format_exception(error))))
     finally:
         forget_configured_loggers()
-    if kept:
-        simulation, trace = kept[0]
+    if started_runs:
+        simulation, trace = started_runs[0]
         world = simulation.world
         result.violations += world.violations
         result.faults += world.faults + world.network.faults
         result.counts.update({**world.counts, FAST_PATH: world.network.messages[FAST_PATH]})
         result.places += world.places.reached
-        result.deaths += world.places.deaths
-        if nameless := unlisted(result.places):
-            result.violations.append(Violation("the harness works", f"add to `places.PLACES`: {nameless}"))
+        result.crashes += world.places.crashes
+        if unlisted_points := unlisted(result.places):
+            result.violations.append(
+                Violation("the harness works", f"unlisted crash points: {unlisted_points}")
+            )
         for operation in simulation.workload.history.operations:
             result.operations[str(operation.outcome)] += 1
         if result.violations:
             result.tail = trace.tail(tail)
-    return kept[0][0] if kept else None
+    return started_runs[0][0] if started_runs else None
 
 
 def _fuzz(seed: int | str) -> bool:

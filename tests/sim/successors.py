@@ -1,7 +1,7 @@
-"""The second half of a run with a restore or an import: a new cluster takes over the data of a lost one (invariant 25).
+"""The second half of a restore or import run, in which a new cluster takes over a lost one's data.
 
-The ordinary workloads and faults run in the new cluster from its first moment. This module brings the data in, and checks what
-the clients of the lost cluster get there.
+The ordinary workloads and faults run in the new cluster from its start. This module loads the data, and
+checks what the clients of the lost cluster observe there (invariant 25).
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .workloads.queues import QUEUES, Queues
 from .workloads.revocation import Admin
 from .world import World
 
-NOTHING_TAKEN_OVER = "no session of a lost cluster is served"
+OLD_SESSIONS_REJECTED = "no session of a lost cluster is served"
 IMPORTS = "an import writes every line, except those of locks"
 FOREIGN_TICKET = jsonl.Item(b"lock/{mutex}/fffffffffffffff0", b"a ticket in a file that another tool wrote")
 OLD_ITEM = jsonl.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a cluster that has run for long")
@@ -41,7 +41,7 @@ OLD_ITEM = jsonl.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a cluster
 
 @dataclass
 class Legacy:
-    """The remains of a lost cluster: a backup from some time before its end, and what its clients knew at the end."""
+    """A recent backup of a lost cluster, and its clients' final tokens and observations."""
 
     backup: bytes
     access_token: str
@@ -74,9 +74,8 @@ class Successor:
         holders.inherit({row.value: row.ttl_ms / 1000 for row in self._rows.values() if row.ttl_ms})
         if is_import:
             queues.is_waiting = True
-            world.witness.transaction_promises.values_are_unique = (
-                False  # An import repeats the lines that are in doubt.
-            )
+            # An import repeats the lines whose outcome is unknown.
+            world.witness.transaction_promises.values_are_unique = False
         else:
             holders.fencing_token = legacy.fencing_token
             queues.newest = dict(legacy.newest_in_queues)
@@ -128,7 +127,10 @@ class Successor:
         await client.kv.close()
 
     async def _import(self, client: SdkClient) -> None:
-        """Do what `kvctl import` does, with the asynchronous client. After an error, resume as with `--from-line`."""
+        """Import like `kvctl import`, using the asynchronous client.
+
+        After an error, resume as with `--from-line`.
+        """
         data = exported(self._legacy.backup) + jsonl.encoded(*FOREIGN_TICKET) + jsonl.encoded(*OLD_ITEM)
         from_line = 1
         while True:
@@ -137,7 +139,7 @@ class Successor:
             items = iter(lines)
             try:
                 while await client.kv.put_many(
-                    import_export._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))
+                    import_export._next_batch(items), timeout=self._rng.choice((0.05, 0.5, 5.0))
                 ):
                     lines.settle()
                 break
@@ -146,29 +148,30 @@ class Successor:
                 from_line = lines.line_of(error.position or 0)
                 await self._world.sleep(0.1)
         self._queues.is_waiting = False
-        due = {key: row.value for key, row in self._rows.items() if not row.has_lease}
-        missing = [key for key, value in due.items() if value not in self._written.get(key, ())]
+        expected = {key: row.value for key, row in self._rows.items() if not row.has_lease}
+        missing = [key for key, value in expected.items() if value not in self._written.get(key, ())]
         if missing or FOREIGN_TICKET.value in self._written.get(FOREIGN_TICKET.key, ()):
-            self._world.violate(IMPORTS, f"missing: {missing[:5]}" if missing else "it wrote a lock's ticket")
-        self._world.counts["keys imported"] += len(due)
+            self._world.violate(IMPORTS, f"missing: {missing[:5]}" if missing else "a lock key was imported")
+        self._world.counts["keys imported"] += len(expected)
 
     async def _resume_watch(self, client: SdkClient) -> None:
         """Check that a watch of the lost cluster is resynchronized, and so drops the keys that were lost."""
         view = dict(self._legacy.watched)
         waiting = set(range(self._world.config.cluster.shards))
-        async with client.kv.watch(prefix=CHAIN, resume=self._legacy.watch_token) as watch:
+        async with client.kv.watch(prefix=CHAIN, resume_token=self._legacy.watch_token) as watch:
             while waiting:
-                told = await watch.next(None)
-                if isinstance(told, Resync):
-                    waiting.discard(told.shard)
-                    view = {key: value for key, value in view.items() if not told.is_gone(key)}
-                elif isinstance(told, Change):
-                    view[told.key] = told.value
-        due = {key: row.value for key, row in self._rows.items() if key.startswith(CHAIN)}
-        # A replica may not have applied all of the import yet, so only a restore promises all keys.
-        if view.items() - due.items() if self._is_import else view != due:
+                event = await watch.next(None)
+                if isinstance(event, Resync):
+                    waiting.discard(event.shard)
+                    view = {key: value for key, value in view.items() if not event.is_gone(key)}
+                elif isinstance(event, Change):
+                    view[event.key] = event.value
+        expected = {key: row.value for key, row in self._rows.items() if key.startswith(CHAIN)}
+        # A replica may not have applied the whole import yet, so only a restore guarantees all keys.
+        if view.items() - expected.items() if self._is_import else view != expected:
             self._world.violate(
-                "a watch of a lost cluster is resynchronized", str(sorted(view.items() ^ due.items())[:5])
+                "a watch of a lost cluster is resynchronized",
+                str(sorted(view.items() ^ expected.items())[:5]),
             )
         self._world.counts["watches of a lost cluster resumed"] += 1
 
@@ -190,7 +193,10 @@ class Successor:
             self._world.counts["restored keys read"] += 1
 
     async def _overwrite(self, client: SdkClient) -> None:
-        """Check that a comparison with a restored revision holds. The witness checks the new revision."""
+        """Check that a comparison with a restored revision holds.
+
+        The invariant checker checks the new revision.
+        """
         keys = [key for key in self._rows if key[:1] in b"sm" and key not in self._written]
         writer = Client(self._world, "heir", self._rng)
         for key in keys:
@@ -222,12 +228,12 @@ class Successor:
                 await stub.Get(
                     kv_pb2.GetRequest(key=key, consistency=level, session=legacy.session_token), timeout=0.3
                 )
-                world.violate(NOTHING_TAKEN_OVER, f"a read of {where} was answered")
+                world.violate(OLD_SESSIONS_REJECTED, f"a read of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
                 await stub.Put(
                     kv_pb2.PutRequest(key=key, value=b"x", session=legacy.session_token), timeout=0.3
                 )
-                world.violate(NOTHING_TAKEN_OVER, f"a write of {where} was answered")
+                world.violate(OLD_SESSIONS_REJECTED, f"a write of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
                 await stub.Get(
                     kv_pb2.GetRequest(key=key, consistency=level), metadata=credentials, timeout=0.3

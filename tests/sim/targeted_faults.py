@@ -1,4 +1,4 @@
-"""Faults of the focused scenarios. Each one creates a situation that faults at random nodes and moments rarely produce."""
+"""The faults of the focused scenarios. Each creates a situation that random faults rarely produce."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ TARGETED = (BUSY_LEADER_DIES, LEADER_LOSES_ACKS, LEADER_DIVERGES, LEADER_STALLS,
 
 
 class TargetedFaults:
-    """Faults that choose their node or their moment by the state of the cluster. Each one ends before the next begins."""
+    """Faults that choose their node or their timing from the cluster's state. They never overlap."""
 
     def __init__(self, world: World, operators: Operators, is_running: Callable[[], bool]) -> None:
         self._world = world
@@ -44,7 +44,10 @@ class TargetedFaults:
         }
 
     async def _busy_leader(self) -> SimNode | None:
-        """Slow the network down, and wait for a leader with proposals in flight. Return None if the faults end first."""
+        """Slow the network and wait for a leader with proposals in flight.
+
+        Return None if the faults end first.
+        """
         self._world.network.set_quality(LinkQuality(latency_s_mean=self._rng.choice((0.002, 0.01))))
         while self._is_running():
             await self._world.sleep(self._rng.uniform(0.0, 0.02))
@@ -63,7 +66,10 @@ class TargetedFaults:
             sim.start()
 
     async def _cut_links_to_leader(self, _: SimNode) -> None:
-        """Cut the links to a busy leader. Its entries reach the followers, but it does not learn whether they are committed."""
+        """Cut the links to a busy leader.
+
+        Its entries reach the followers, but their acknowledgements are lost.
+        """
         if sim := await self._busy_leader():
             for name in self._world.nodes:
                 if name != sim.name:
@@ -72,7 +78,7 @@ class TargetedFaults:
             self._world.network.heal()
 
     async def _stall_leader(self, _: SimNode) -> None:
-        """Stall a leader's log, so that deadlines pass while entries are being committed."""
+        """Stall a leader's WAL, so that deadlines pass while entries are being committed."""
         if (sim := await self._busy_leader()) and (worker := sim.log_worker) and (group := sim.group):
             worker.hang()
             await self._world.sleep(self._rng.uniform(0.05, 0.6))
@@ -80,7 +86,9 @@ class TargetedFaults:
                 group.run(worker.recover)
 
     async def _let_leader_diverge(self, _: SimNode) -> None:
-        """Isolate a leader under a burst of writes, so that its uncommitted entries reach beyond its successor's snapshot."""
+        """Isolate a leader under a write burst, so that its uncommitted log outgrows its successor's
+        snapshot.
+        """
         world = self._world
         if not world.witness.leading:
             return
@@ -100,7 +108,9 @@ class TargetedFaults:
         world.network.heal()
 
     async def _change_members_without(self, absent: SimNode) -> None:
-        """Isolate a member while shards get more voters and new leaders, which it does not know when it returns."""
+        """Isolate a member while shards get more voters and new leaders, which it will not know on its
+        return.
+        """
         world = self._world
         world.network.partition([absent.name], [name for name in world.nodes if name != absent.name])
         await self._operators.actions()["node joins"](absent)

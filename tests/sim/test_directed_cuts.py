@@ -1,7 +1,7 @@
-"""Invariant 4: pre-vote and check-quorum together. Whatever directed links of three nodes are cut, two nodes that hear
-each other have a stable leader again within three seconds, and keep it; with the default time-outs.
+"""Pre-vote and check-quorum keep a leader under every partial partition of three nodes (invariant 4).
 
-KVNODE_SIM_CUTS says how many of the sets of cut links are run, evenly spread; "all" runs each.
+With the default timeouts, two nodes that can reach each other must have a stable leader within three seconds.
+KVNODE_SIM_CUTS sets how many sets of cut links are run, evenly spread, or "all".
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.sim.world import World
 NAMES = ("n1", "n2", "n3")
 LINKS = tuple(itertools.permutations(NAMES, 2))
 SHARDS = 3
-"""Each node leads one, so that the cuts meet every place a leader can have."""
+"""Each node leads one shard, so that a partition hits leaders in every position."""
 SETTLED_S = 6.0
 WATCHED_S = 12.0
 GAP_S_MAX = 3.0
@@ -32,13 +32,13 @@ WANTED = os.environ.get("KVNODE_SIM_CUTS", "6")
 
 
 def _pairs(cut: tuple[tuple[str, str], ...]) -> list[tuple[str, str]]:
-    """Nodes that hear each other."""
+    """Return the pairs of nodes that are connected in both directions."""
     pairs = itertools.combinations(NAMES, 2)
     return [(a, b) for a, b in pairs if (a, b) not in cut and (b, a) not in cut]
 
 
 def _cuts() -> list[tuple[tuple[str, str], ...]]:
-    """Every set of directed links whose loss leaves two nodes that hear each other."""
+    """Return the selected sets of directed links whose loss leaves at least one connected pair."""
     every = [
         cut for size in range(1, len(LINKS)) for cut in itertools.combinations(LINKS, size) if _pairs(cut)
     ]
@@ -51,9 +51,9 @@ def _name(cut: tuple[tuple[str, str], ...]) -> str:
 
 
 class Writer:
-    """Writes to one shard through each of some nodes, again and again, and notes how long none of them acknowledged anything.
+    """Writes to one shard through several nodes, and measures the longest gap between acknowledgements.
 
-    (Who hears the leader but is not heard by it cannot pass its answers on, so it need not be each.)
+    One working node is enough, because a node that cannot reach the leader cannot forward writes.
     """
 
     def __init__(self, world: World, nodes: list[str], shard: int) -> None:
@@ -67,7 +67,7 @@ class Writer:
         self._count = 0
 
     async def run(self, until: float) -> None:
-        """Writes until then."""
+        """Write until the virtual time `until`."""
         await asyncio.gather(*(self._run(node, until) for node in self.nodes))
         self._note()
 
@@ -89,8 +89,8 @@ class Writer:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cut", _cuts(), ids=_name)
-def test_cut_links_leave_a_connected_majority_its_leader(cut: tuple[tuple[str, str], ...]) -> None:
-    """Every shard takes writes through the nodes that hear another one, with no gap over three seconds."""
+def test_connected_majority_keeps_a_leader_under_partial_partitions(cut: tuple[tuple[str, str], ...]) -> None:
+    """Every shard accepts writes through the connected nodes, with no gap over three seconds."""
 
     async def main(loop: SimulatedLoop) -> list[str]:
         world = DefaultWorld(loop, Trace(lambda: loop.now), nodes=3, shards=SHARDS, replication_factor=3)

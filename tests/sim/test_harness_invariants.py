@@ -1,4 +1,4 @@
-"""What transactions must keep: each invariant passes whole states, and says what is wrong with others."""
+"""Tests the data models of the transactional workload: each accepts only valid states."""
 
 from __future__ import annotations
 
@@ -8,15 +8,25 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
-
-from .history import AppliedWrite, EventualState, EventualWrite, Outcome, check_eventual_contract
-from .recorded import GREATER, LESS, NOT_EQUAL, holds
-from .serializability import Seen, Transaction
-from .workloads.txn import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread
+from tests.sim.history import AppliedWrite, EventualState, EventualWrite, Outcome, check_eventual_contract
+from tests.sim.recorded import GREATER, LESS, NOT_EQUAL, holds
+from tests.sim.serializability import Seen, Transaction
+from tests.sim.workloads.txn import (
+    Bank,
+    Counters,
+    Invariant,
+    OnCall,
+    Ring,
+    Rows,
+    State,
+    Transfer,
+    Versions,
+    spread,
+)
 
 
 def state_of(invariant: Invariant, numbers: list[int]) -> dict[bytes, Seen]:
-    """Its keys with these numbers."""
+    """Return a state in which the model's keys hold these numbers."""
     return {
         key: Seen(b"%d#t1.%d" % (number, place), place + 1)
         for place, (key, number) in enumerate(zip(invariant.keys, numbers, strict=True))
@@ -24,19 +34,19 @@ def state_of(invariant: Invariant, numbers: list[int]) -> dict[bytes, Seen]:
 
 
 def with_keys(kind: type[Invariant], count: int) -> Invariant:
-    """An invariant of so many keys."""
+    """Return a data model with `count` keys."""
     invariant = kind(random.Random(1), 2)
     invariant.keys = spread(kind.prefix, count, 2)
     return invariant
 
 
-def told(outcome: Outcome, succeeded: bool | None = None) -> Transaction:
-    """A transaction with this answer."""
+def record_of(outcome: Outcome, succeeded: bool | None = None) -> Transaction:
+    """Return a transaction record with this outcome."""
     return Transaction(0, "c1", {}, {}, {}, outcome=outcome, succeeded=succeeded)
 
 
 @pytest.mark.parametrize(
-    ("kind", "numbers", "is_whole"),
+    ("kind", "numbers", "is_valid"),
     [
         (Ring, [1, 2, 3, 4, 0], True),
         (Ring, [2, 4, 1, 0, 3], True),
@@ -58,17 +68,13 @@ def told(outcome: Outcome, succeeded: bool | None = None) -> Transaction:
         (Rows, [2, 3, 3], False),
     ],
 )
-def test_invariant_state_is_whole_or_said_to_be_broken(
-    kind: type[Invariant], numbers: list[int], is_whole: bool
-) -> None:
-    """A state of all keys is judged by what its numbers mean."""
+def test_model_accepts_only_valid_states(kind: type[Invariant], numbers: list[int], is_valid: bool) -> None:
     invariant = with_keys(kind, len(numbers))
-    assert (invariant.broken(state_of(invariant, numbers)) == "") == is_whole
+    assert (invariant.broken(state_of(invariant, numbers)) == "") == is_valid
 
 
 @pytest.mark.parametrize(("kind", "shards"), [(Ring, 1), (Ring, 4), (Bank, 2), (OnCall, 2), (Counters, 4)])
-def test_invariant_set_up_is_whole(kind: type[Invariant], shards: int) -> None:
-    """Each begins with a whole state, on keys in neighbouring shards."""
+def test_initial_state_is_valid_and_spread_over_shards(kind: type[Invariant], shards: int) -> None:
     invariant = kind(random.Random(2), shards)
     assert invariant.broken(state_of(invariant, invariant.numbers())) == ""
     assert [shard_of(key, shards) for key in invariant.keys] == [
@@ -77,7 +83,7 @@ def test_invariant_set_up_is_whole(kind: type[Invariant], shards: int) -> None:
 
 
 def bank_after(records: list[Transaction]) -> tuple[Bank, dict[bytes, Seen]]:
-    """A bank in which each of these moved 10 from the first account to the second, as far as balances and markers tell."""
+    """Return a bank whose balances and markers show each record moving 10 from account one to account two."""
     bank = with_keys(Bank, 2)
     assert isinstance(bank, Bank)
     for number, record in enumerate(records):
@@ -89,48 +95,55 @@ def bank_after(records: list[Transaction]) -> tuple[Bank, dict[bytes, Seen]]:
 
 
 def test_bank_transfers_acknowledged_and_unknown_pass() -> None:
-    """Markers and balances agree; a transfer in doubt took place or not."""
-    bank, state = bank_after([told(Outcome.OK, True), told(Outcome.UNKNOWN)])
+    """Markers and balances agree, and a transfer with an unknown outcome may or may not have committed."""
+    bank, state = bank_after([record_of(Outcome.OK, True), record_of(Outcome.UNKNOWN)])
     assert list(bank.check(state)) == []
-    bank.transfers.append(Transfer(b"transfer9", *bank.keys, 10, told(Outcome.UNKNOWN)))
+    bank.transfers.append(Transfer(b"transfer9", *bank.keys, 10, record_of(Outcome.UNKNOWN)))
     assert list(bank.check({**state, b"transfer9": Seen(None, 0)})) == []
 
 
 @pytest.mark.parametrize(
-    ("record", "marker", "says"),
+    ("record", "marker", "message"),
     [
-        (told(Outcome.OK, True), Seen(None, 0), "is lost"),
-        (told(Outcome.FAILED), Seen(b"10#", 9, 1), "definitely did not"),
-        (told(Outcome.OK, False), Seen(b"10#", 9, 1), "definitely did not"),
-        (told(Outcome.UNKNOWN), Seen(b"10#", 9, 2), "executed 2 times"),
-        (told(Outcome.UNKNOWN), Seen(None, 0), "by the transfers"),
+        (record_of(Outcome.OK, True), Seen(None, 0), "is lost"),
+        (record_of(Outcome.FAILED), Seen(b"10#", 9, 1), "definitely did not"),
+        (record_of(Outcome.OK, False), Seen(b"10#", 9, 1), "definitely did not"),
+        (record_of(Outcome.UNKNOWN), Seen(b"10#", 9, 2), "executed 2 times"),
+        (record_of(Outcome.UNKNOWN), Seen(None, 0), "by the transfers"),
     ],
 )
-def test_bank_transfer_against_its_marker_is_found(record: Transaction, marker: Seen, says: str) -> None:
-    """Lost, undead, doubled, and half executed transfers are told apart."""
+def test_bank_transfer_that_contradicts_its_marker_is_detected(
+    record: Transaction, marker: Seen, message: str
+) -> None:
+    """Lost, failed but applied, duplicated and partial transfers each get their own message."""
     bank, state = bank_after([record])
-    assert any(says in broken for broken in bank.check({**state, bank.transfers[0].marker: marker}))
+    assert any(message in broken for broken in bank.check({**state, bank.transfers[0].marker: marker}))
 
 
 @pytest.mark.parametrize(("counted", "passes"), [(1, False), (2, True), (3, True), (4, False)])
-def test_counters_increments_lost_or_doubled_are_found(counted: int, passes: bool) -> None:
-    """Two acknowledged increments, one in doubt, one that compared in vain: two or three."""
+def test_lost_or_duplicated_increments_are_detected(counted: int, passes: bool) -> None:
+    """Two increments succeeded, one is unknown and two failed, so the count must be two or three."""
     counters = with_keys(Counters, 2)
     assert isinstance(counters, Counters)
     counters.increments = [
-        *(told(Outcome.OK, True), told(Outcome.OK, True), told(Outcome.OK, False)),
-        *(told(Outcome.UNKNOWN), told(Outcome.FAILED)),
+        record_of(Outcome.OK, True),
+        record_of(Outcome.OK, True),
+        record_of(Outcome.OK, False),
+        record_of(Outcome.UNKNOWN),
+        record_of(Outcome.FAILED),
     ]
     assert (not list(counters.check(state_of(counters, [counted, counted])))) == passes
 
 
 @pytest.mark.parametrize(("version", "passes"), [(0, False), (1, True), (2, True), (3, False)])
-def test_versions_write_executed_twice_is_found(version: int, passes: bool) -> None:
-    """A key that was written more often than asked for, or less often than acknowledged."""
+def test_wrong_version_count_is_detected(version: int, passes: bool) -> None:
+    """A key's version must lie between the number of acknowledged writes and of possible writes."""
     versions = with_keys(Versions, 1)
     assert isinstance(versions, Versions)
     key = versions.keys[0]
-    versions.writes = {key: [told(Outcome.OK, True), told(Outcome.UNKNOWN), told(Outcome.FAILED)]}
+    versions.writes = {
+        key: [record_of(Outcome.OK, True), record_of(Outcome.UNKNOWN), record_of(Outcome.FAILED)]
+    }
     state: State = {key: Seen(b"1#", 5, version)}
     assert (not list(versions.check(state))) == passes
 
@@ -149,25 +162,25 @@ def test_versions_write_executed_twice_is_found(version: int, passes: bool) -> N
         (kv_pb2.Compare(exists=True, operator=NOT_EQUAL), Seen(b"1", 5), False),
     ],
 )
-def test_comparison_of_what_was_read_holds_by_the_proto(
+def test_comparisons_follow_the_proto_specification(
     compare: kv_pb2.Compare, seen: Seen, expected: bool
 ) -> None:
-    """The simulator's own reading of kv.proto, against which the server's is checked."""
+    """The server's comparisons are checked against this independent reading of kv.proto."""
     assert holds(compare, seen) == expected
 
 
-def transaction_write(revision: int, place: int, hlc: int) -> AppliedWrite:
-    """What a transaction wrote: voted for at `revision`, decided at `place`."""
-    return AppliedWrite(b"k", revision, hlc, True, place=place)
+def transaction_write(revision: int, index: int, hlc: int) -> AppliedWrite:
+    """Return a transaction's write that was prepared at `revision` and committed at `index`."""
+    return AppliedWrite(b"k", revision, hlc, True, place=index)
 
 
 def eventual_write(name: str, revision: int, hlc: int, base: int) -> AppliedWrite:
-    """An eventual write that took effect."""
+    """Return an eventual write that took effect."""
     return AppliedWrite(b"k", revision, hlc, False, base, "n1", name)
 
 
 def test_eventual_writes_that_waited_for_a_transaction_pass() -> None:
-    """Two of one key take effect where the transaction ended, a third loses there against the second."""
+    """Two blocked writes take effect at the transaction's commit, and a third is superseded there."""
     applied = [
         transaction_write(5, 9, 10),
         eventual_write("0.n1.1.1", 9, 11, 9),
@@ -181,7 +194,7 @@ def test_eventual_writes_that_waited_for_a_transaction_pass() -> None:
 
 
 def test_eventual_write_accepted_before_the_transaction_took_effect_must_lose() -> None:
-    """Who had applied the vote but not the decision had not seen the transaction's write."""
+    """A replica that had applied the vote but not the decision had not seen the transaction's write."""
     applied = [transaction_write(5, 9, 10), eventual_write("0.n1.1.1", 9, 11, 7)]
     rules = [violation.rule for violation in check_eventual_contract([], applied)]
     assert rules == ["an eventual write never undoes a strong write that it had not seen"]

@@ -1,4 +1,4 @@
-"""Places to die at: their names, who dies there, and what is left of it; and machines with clocks of their own."""
+"""Tests the named crash points, and the per-machine monotonic clocks."""
 
 from __future__ import annotations
 
@@ -10,35 +10,33 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from tests.sim.loop import SimulatedLoop, run
-from tests.sim.named_crash_points import PLACES, Places, PowerCut, name_of_message, unlisted
+from tests.sim.named_crash_points import CRASH_POINTS, CrashPoints, PowerCut, name_of_message, unlisted
 
 
 def _sim(up: bool = True) -> Any:
     return SimpleNamespace(name="n1", up=up, starting=False)
 
 
-def test_places_are_more_than_a_hundred_and_each_has_one_name() -> None:
-    """Every persist, send, apply, flush, cut and step of an installation has a name of its own."""
-    assert len(PLACES) == len(set(PLACES)) > 100
+def test_crash_point_names_are_unique() -> None:
+    assert len(CRASH_POINTS) == len(set(CRASH_POINTS)) > 100
 
 
-def test_places_planned_death_happens_once_at_the_first_place_reached() -> None:
-    """Of several places the first one counts; after it nobody else dies."""
+def test_planned_crash_happens_once_at_the_first_point_reached() -> None:
     died: list[tuple[str, bool]] = []
-    places = Places(lambda sim, place, power: died.append((place, power)))
+    places = CrashPoints(lambda sim, place, power: died.append((place, power)))
     places.plan(["after sync log", "before apply of put"], power=True)
     assert not places.reach(_sim(), "before sync log")
     assert places.reach(_sim(), "after sync log")
     assert not places.reach(_sim(), "before apply of put")
     assert died == [("after sync log", True)]
     assert places.reached["before apply of put"] == 1
-    assert places.deaths == {"after sync log": 1}
+    assert places.crashes == {"after sync log": 1}
 
 
-def test_places_death_before_an_operation_leaves_it_undone() -> None:
-    """What comes before a place has happened, what follows never does."""
+def test_crash_before_an_operation_prevents_it() -> None:
+    """A crash after the operation leaves it done."""
     done: list[str] = []
-    places = Places(lambda *_: None)
+    places = CrashPoints(lambda *_: None)
     operation = places.around(_sim(), "sync log", done.append)
     places.plan(["before sync log"], power=False)
     with pytest.raises(PowerCut):
@@ -49,9 +47,8 @@ def test_places_death_before_an_operation_leaves_it_undone() -> None:
     assert done == ["second"]
 
 
-def test_places_node_that_is_down_does_not_die_again() -> None:
-    """What a dead node had begun, and what the world does once faults are over, kills nobody."""
-    places = Places(lambda *_: pytest.fail("nobody is there"))
+def test_no_crash_of_a_dead_node_or_after_the_fault_phase() -> None:
+    places = CrashPoints(lambda *_: pytest.fail("no node may crash"))
     places.plan(["steps down"], power=False)
     assert not places.reach(_sim(up=False), "steps down")
     assert not places.reach(None, "steps down")
@@ -59,16 +56,14 @@ def test_places_node_that_is_down_does_not_die_again() -> None:
     assert not places.reach(_sim(), "steps down")
 
 
-def test_places_unlisted_names_are_told() -> None:
-    """A place without a name in the list does not go unnoticed."""
-    places = Places(lambda *_: None)
-    places.reach(_sim(), PLACES[0])
+def test_unlisted_crash_point_is_reported() -> None:
+    places = CrashPoints(lambda *_: None)
+    places.reach(_sim(), CRASH_POINTS[0])
     places.reach(_sim(), "nowhere")
     assert unlisted(places.reached) == ["nowhere"]
 
 
-def test_places_messages_are_called_by_what_they_carry() -> None:
-    """Appends of entries and empty ones are different places, so are a client's request and a forwarded one."""
+def test_message_names_distinguish_entries_and_forwarding() -> None:
     append = replication_pb2.AppendRequest()
     assert name_of_message(append, forwarded=False) == "Append"
     append.appends.add().entries.add(term=1)
@@ -77,7 +72,7 @@ def test_places_messages_are_called_by_what_they_carry() -> None:
 
 
 def test_group_clock_runs_at_its_own_rate_and_timers_follow_it() -> None:
-    """Within a machine time is what its clock shows: a sleep of one of its seconds ends when it shows one more."""
+    """A sleep of one second ends when the machine's own clock has advanced by one second."""
 
     async def main(loop: SimulatedLoop) -> tuple[float, float, float]:
         fast = loop.group("fast", rate=1.25, offset_s=1000.0)
@@ -99,8 +94,7 @@ def test_group_clock_runs_at_its_own_rate_and_timers_follow_it() -> None:
 
 
 def test_group_timer_is_never_early_by_its_own_clock() -> None:
-    """A timer fires when the group's clock shows its time or more, whatever rounding does: whoever waits again for the rest
-    would wait for ever."""
+    """If rounding fired a timer early, code that sleeps for the remainder would loop forever."""
 
     async def main(loop: SimulatedLoop) -> None:
         random = loop.random("rates")

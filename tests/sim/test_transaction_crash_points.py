@@ -1,7 +1,7 @@
-"""Whoever dies, and whenever: a transaction over several shards ends, the same everywhere, once, and its locks go in time.
+"""A multi-shard transaction stays atomic, executes once and releases its locks, wherever nodes crash.
 
-KVNODE_SIM_CRASH_POINTS says how many of the points are run, evenly spread; "all"; or one point by its name, as a failure tells
-it. KVNODE_SIM_JOBS: in how many processes.
+KVNODE_SIM_CRASH_POINTS is the number of crash points to run, evenly spread, or "all", or the name of one
+point as a failure prints it. KVNODE_SIM_JOBS is the number of processes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import product
 
 import pytest
 
-from tests.sim.crash_points import LOCKED_S_MAX, Death, Outcome, Point, run_point
+from tests.sim.crash_points import LOCKED_S_MAX, Crash, Outcome, Point, run_point
 
 WANTED = os.environ.get("KVNODE_SIM_CRASH_POINTS", "40")
 JOBS = int(os.environ.get("KVNODE_SIM_JOBS", "1"))
@@ -31,37 +31,44 @@ def _events(point: Point) -> list[str]:
 
 WITHOUT_THE_LAST_VOTE = ("PrepareResponse", -1)
 DECIDED = ("ResolveRequest", 0)
-"""A message of a transaction, and which of that name. When the last vote gets lost all others have voted, so that, whoever
-leads the anchor next, another one must ask it."""
+"""Each is a message name and the index among the messages of that name.
+
+If the last vote is lost, all other participants have voted, so one of them must ask the anchor's next leader
+for the outcome.
+"""
 
 
 def _without_coordinator(message: tuple[str, int]) -> Point:
-    """The coordinator of a transaction over three shards dies before this message leaves."""
+    """Return the case in which the coordinator of a three-shard transaction crashes before this message."""
     name, which = message
-    event = [number for number, one in enumerate(_events(Point(3))) if one.startswith(name)][which]
-    return Point(3, (Death(event, (0,), after=False),), insists=False)
+    event = [number for number, event_name in enumerate(_events(Point(3))) if event_name.startswith(name)][
+        which
+    ]
+    return Point(3, (Crash(event, (0,), after=False),), retries_at_once=False)
 
 
-def _deaths(point: Point, *victims: tuple[int, ...]) -> Iterator[Death]:
-    """Every further death in a run: at every event, of every victim, before it and after it; at syncs also without power."""
-    first = point.deaths[-1].event + 1 if point.deaths else 0
+def _crashes(point: Point, *victims: tuple[int, ...]) -> Iterator[Crash]:
+    """Yield every further crash: each victim before and after each event, and a power loss at each sync."""
+    first = point.crashes[-1].event + 1 if point.crashes else 0
     for event, name in enumerate(_events(point)[first:], first):
-        for who, after, power in product(victims, (False, True), (False, True)):
+        for victim, after, power in product(victims, (False, True), (False, True)):
             if name.startswith("sync") or not power:
-                yield Death(event, who, after, power)
+                yield Crash(event, victim, after, power)
 
 
 def _points() -> Iterator[Point]:
-    """Deaths in a transaction over two shards, with both kinds of clients; over three; and in recovery, when the coordinator
-    has died without all votes, or decided and told nobody."""
-    for death, insists in product(_deaths(Point(2), (0,), (1,), (0, 1)), (True, False)):
-        yield Point(2, (death,), insists)
-    for death in _deaths(Point(3), (0,), (1,), (2,), (0, 1), (0, 2)):
-        yield Point(3, (death,))
+    """Yield all cases: two shards with both kinds of client, three shards, and crashes during recovery.
+
+    In recovery, the coordinator has died either before all votes arrived or before it sent its decision.
+    """
+    for crash, retries_at_once in product(_crashes(Point(2), (0,), (1,), (0, 1)), (True, False)):
+        yield Point(2, (crash,), retries_at_once)
+    for crash in _crashes(Point(3), (0,), (1,), (2,), (0, 1), (0, 2)):
+        yield Point(3, (crash,))
     for message in (WITHOUT_THE_LAST_VOTE, DECIDED):
         base = _without_coordinator(message)
-        for death in _deaths(base, (1,), (2,), (1, 2)):
-            yield replace(base, deaths=(*base.deaths, death))
+        for crash in _crashes(base, (1,), (2,), (1, 2)):
+            yield replace(base, crashes=(*base.crashes, crash))
 
 
 def _wanted() -> list[Point]:
@@ -73,23 +80,24 @@ def _wanted() -> list[Point]:
 
 
 def _summary(outcomes: Sequence[Outcome]) -> str:
-    told = Counter(outcome.first for outcome in outcomes if outcome.first)
+    first_results = Counter(outcome.first for outcome in outcomes if outcome.first)
     attempts = Counter(outcome.attempts for outcome in outcomes)
     longest = max(outcomes, key=lambda outcome: outcome.locked_s)
     return "\n".join(
         [
-            f"{len(outcomes)} points, {sum(outcome.died for outcome in outcomes)} deaths",
-            f"clients that waited were told, and it was: {', '.join(f'{what} {n}' for what, n in told.most_common())}",
+            f"{len(outcomes)} points, {sum(outcome.died for outcome in outcomes)} crashes",
+            f"results and states for clients that waited: "
+            f"{', '.join(f'{what} {n}' for what, n in first_results.most_common())}",
             f"attempts until a commit: {', '.join(f'{n} in {runs}' for n, runs in sorted(attempts.items()))}",
-            f"the longest vote: {longest.locked_s:.3f} s of {LOCKED_S_MAX} s, in {longest.point}",
+            f"longest time prepared: {longest.locked_s:.3f} s of {LOCKED_S_MAX} s, in {longest.point}",
         ]
     )
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600 if WANTED.isdigit() else 7200)
-def test_transaction_whoever_dies_at_any_point_ends_everywhere_alike_once_and_in_time() -> None:
-    """The coordinator, another participant's leader, or both die at every message and sync, before and after it."""
+def test_transaction_is_atomic_and_resolves_in_time_at_every_crash_point() -> None:
+    """The coordinator, another participant's leader, or both crash around every message and sync."""
     points = _wanted()
     if JOBS > 1:
         with multiprocessing.get_context("fork").Pool(JOBS) as pool:
@@ -104,7 +112,7 @@ def test_transaction_whoever_dies_at_any_point_ends_everywhere_alike_once_and_in
 
 
 def test_crash_points_of_a_transaction_cover_its_protocol_and_its_disks() -> None:
-    """The points are those of the protocol: were a message no event any more, nobody would die there."""
+    """A message that stopped being reported as an event would silently lose its crash points."""
     kinds = {name.split()[0] for name in _events(Point(2))}
     kinds |= {name.split()[0] for name in _events(_without_coordinator(WITHOUT_THE_LAST_VOTE))}
     messages = ("Txn", "Prepare", "Append", "Resolve", "TransactionStatus")

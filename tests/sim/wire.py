@@ -1,15 +1,17 @@
-"""gRPC without its bytes on a wire: a server that takes grpc.aio's servicers, and channels for its stubs, over `network`.
+"""Simulated gRPC: a server for grpc.aio servicers and channels for their stubs, on top of `network`.
 
-Owns: connections (made, refused, lost, given up), unary calls on them with deadlines, cancellation, status and metadata, and
-what grpcio answers by itself. Calls with a stream each way have `streams` for their messages. Never: looks into a message.
+It models connections, deadlines, cancellation, status and metadata. `streams` carries the messages of
+bidirectional calls. Both sides behave like grpcio, because the SDK infers from gRPC's errors whether a
+request may have been executed:
 
-Both sides are as grpcio has them, since the SDK concludes from gRPC's own words what may have happened:
-- A call waits for its channel's connection. Only where that could not be made at all gRPC says "failed to connect", and then
-  the call was not sent; until the channel has a connection again it says so at once. All that is lost later is in doubt.
-- A call's deadline holds on both sides: the server counts the caller's remaining time from the arrival, and cancels the
-  handler then. It also cancels it when the caller's cancellation arrives, and sends no answer.
-- A connection leads to one life of a process. What arrives for an earlier life is answered with a reset.
-- A server that stops takes no new calls, lets those under way end, and cancels what is left after its grace.
+- A call waits for its channel's connection. "failed to connect" is reported only if no connection could be
+  made, and then the call was not sent. Later calls fail at once until the channel reconnects. Any failure
+  after sending is ambiguous.
+- A deadline applies on both sides. The server counts the timeout from the request's arrival, and cancels the
+  handler when it expires or when the caller's cancellation arrives. It then sends no response.
+- A connection belongs to one process. A request that arrives after a restart gets a reset.
+- A stopping server accepts no new calls, lets those in flight finish, and cancels the rest after the grace
+  period.
 """
 
 from __future__ import annotations
@@ -36,24 +38,24 @@ from .network import Endpoint, Network
 from .streams import Pipe
 
 CONNECT_S_MAX = 1.0
-"""An attempt to connect lasts at most so long; both of kvnode's kinds of channels have about that."""
+"""The timeout of a connection attempt, which is about that of kvnode's real channels."""
 BACKOFF_S_MIN = 0.1
 BACKOFF_S_MAX = 2.0
 BACKOFF_FACTOR = 1.6
 BACKOFF_JITTER = 0.2
-"""Between attempts to connect, as gRPC's connection-backoff.md has it, with the SDK's bounds."""
+"""The reconnection backoff follows gRPC's connection-backoff.md, with the SDK's bounds."""
 
 Code = grpc.StatusCode
 Pairs = tuple[tuple[str, str | bytes], ...]
 Watch = Callable[[Any], Callable[[Any], None]]
-"""Is called with a request, and gives what is called with its response."""
+"""Takes a request, and returns the function that checks its response."""
 WatchRights = Callable[[Pairs, Any], Callable[[Any], None] | None]
-"""Takes a call's metadata and its request, or None for a stream. Returns the check, if any, of a response that is decided."""
+"""Takes a call's metadata and its request, or None for a stream. Returns the response's check, if any."""
 FAST_PATH = "calls answered by the fast path"
 
 
 class Status(NamedTuple):
-    """How a call ended."""
+    """The final status of a call, with its response."""
 
     code: grpc.StatusCode
     details: str = ""
@@ -66,7 +68,7 @@ CANCELLED = Status(Code.CANCELLED, "Locally cancelled by application!")
 
 
 def checked(metadata: Iterable[tuple[str, str | bytes]] | None) -> Pairs:
-    """Metadata as gRPC takes it: lower-case keys, bytes where the key says so. Raises TypeError or ValueError."""
+    """Validate metadata as gRPC does: keys are lower case, and exactly the `-bin` keys have bytes values."""
     pairs = tuple((key, value) for key, value in metadata or ())
     for key, value in pairs:
         if key != key.lower() or not key:
@@ -78,11 +80,11 @@ def checked(metadata: Iterable[tuple[str, str | bytes]] | None) -> Pairs:
     return pairs
 
 
-# ---- the server ---------------------------------------------------------------------------------------------------------
+# ---- The server ----
 
 
 class ServerContext:
-    """What a handler learns of its call: as much of `grpc.aio.ServicerContext` as unary handlers may use."""
+    """The subset of `grpc.aio.ServicerContext` that the handlers use."""
 
     def __init__(
         self, network: Network, metadata: Pairs, timeout: float, answer: Callable[[Status], None], peer: str
@@ -98,15 +100,15 @@ class ServerContext:
         self.aborted: grpc.aio.AbortError | None = None
 
     def time_remaining(self) -> float | None:
-        """Seconds that the caller still waits; None: for ever."""
+        """Return the seconds until the deadline, or None if there is none."""
         return None if self._deadline == math.inf else max(self._deadline - self._network._loop.now, 0.0)
 
     def invocation_metadata(self) -> Pairs:
-        """What the caller sent with the request."""
+        """Return the request's metadata."""
         return self._metadata
 
     def peer(self) -> str:
-        """Who asks."""
+        """Return the caller's address."""
         return self._peer
 
     def auth_context(self) -> dict[str, list[bytes]]:
@@ -118,27 +120,27 @@ class ServerContext:
         return self.aborted is not None
 
     def set_code(self, code: grpc.StatusCode) -> None:
-        """The status that the call ends with."""
+        """Set the call's status code."""
         self._code = code
 
     def code(self) -> grpc.StatusCode:
-        """See `set_code`."""
+        """Return the call's status code."""
         return self._code
 
     def set_details(self, details: str) -> None:
-        """The status's words."""
+        """Set the call's status message."""
         self._details = details
 
     def details(self) -> str:
-        """See `set_details`."""
+        """Return the call's status message."""
         return self._details
 
     def set_trailing_metadata(self, metadata: Iterable[tuple[str, str | bytes]]) -> None:
-        """What is sent with the status."""
+        """Set the metadata that is sent with the status."""
         self._trailing = checked(metadata)
 
     def trailing_metadata(self) -> Pairs:
-        """See `set_trailing_metadata`."""
+        """Return the metadata that is sent with the status."""
         return self._trailing
 
     async def abort(
@@ -147,7 +149,7 @@ class ServerContext:
         details: str = "",
         trailing_metadata: Iterable[tuple[str, str | bytes]] = (),
     ) -> NoReturn:
-        """Ends the call here and now; never returns."""
+        """End the call with an error status, and raise `AbortError`."""
         if self.aborted is not None:
             raise grpc.aio.UsageError("Abort already called!")
         if code is Code.OK:
@@ -158,22 +160,22 @@ class ServerContext:
         raise self.aborted
 
     async def abort_with_status(self, status: Any) -> NoReturn:
-        """As grpc.aio has it: not at all."""
+        """Raise NotImplementedError, as grpc.aio does."""
         raise NotImplementedError("grpc.aio does not implement abort_with_status")
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """Follows when the handler's task has ended."""
+        """Call `callback` when the handler's task ends."""
         task = asyncio.current_task()
         assert task is not None
         task.add_done_callback(callback)
 
     def status_of(self, response: bytes) -> Status:
-        """How the call ends whose handler has returned."""
+        """Return the status of a call whose handler has returned `response`."""
         return Status(self._code, self._details, self._trailing, response if self._code is Code.OK else b"")
 
 
 class PromptedCall:
-    """What a prompt learns of its call, and may do with it: as much of `kvwire.ServerCall` as one request needs."""
+    """The subset of `kvwire.ServerCall` that an inline handler uses."""
 
     def __init__(self, network: Network, call: _ServerCall, peer: str) -> None:
         self.head = SimpleNamespace(metadata=call.metadata)
@@ -181,33 +183,34 @@ class PromptedCall:
         self.task = None
         self.connection = SimpleNamespace(received_at=network._loop.now)
         self.deadline = None if call.timeout == math.inf else network._loop.time() + call.timeout
-        """By the node's own clock. The fast path declines a call whose deadline has passed, or is implausibly far away."""
+        """On the node's clock. The fast path declines a deadline that has passed or is implausibly far away.
+        """
         self.status: asyncio.Future[Status | None] = network._loop.create_future()
-        """How the call ends; None: its handler shall serve it."""
+        """Resolves to the call's status, or to None if the call falls back to the async handler."""
         self.on_respond: Callable[[bytes], None] = lambda data: None
 
     @property
     def is_over(self) -> bool:
-        """Whether nobody waits for an answer any more."""
+        """True if the call no longer needs a response."""
         return self.status.done()
 
     def respond(self, data: bytes) -> None:
-        """The response, with OK."""
+        """End the call with OK and a response."""
         if not self.is_over:
             self.on_respond(data)
         self._end(Status(Code.OK, response=data))
 
     def finish(self, code: int, details: str = "", metadata: Pairs | bytes = ()) -> None:
-        """Another status. Only admission control passes trailers that are encoded already."""
+        """End the call with an error status. Only admission control passes pre-encoded trailers."""
         if isinstance(metadata, bytes):
             metadata = ((DETAILS_KEY, to_status(Overloaded(details)).SerializeToString()),)
-        self._end(Status(next(one for one in Code if one.value[0] == code), details, checked(metadata)))
+        self._end(Status(next(known for known in Code if known.value[0] == code), details, checked(metadata)))
 
     def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
-        """Here each call is looked at."""
+        """Do nothing. The simulator makes an admission decision for each call."""
 
     def serve(self) -> None:
-        """By the handler."""
+        """Fall back to the async handler."""
         self._end(None)
 
     def _end(self, status: Status | None) -> None:
@@ -215,12 +218,12 @@ class PromptedCall:
             self.status.set_result(status)
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
-        """`callback(None)` follows when the call is over."""
+        """Call `callback(None)` when the call ends."""
         self.status.add_done_callback(lambda _: callback(None))
 
 
 class _ServerCall:
-    """One call, where it is served."""
+    """The server side of one call."""
 
     def __init__(
         self, connection: _Connection, number: int, path: str, metadata: Pairs, timeout: float
@@ -235,14 +238,14 @@ class _ServerCall:
         self.pipes = connection.pipes.pop(number, None)
 
     def answer(self, status: Status) -> None:
-        """Sends the status to the caller, once."""
+        """Send the status to the caller, at most once."""
         if not self.answered:
             self.answered = True
             self.connection.on_answer(f"{self.path.rsplit('/', 1)[1]} {ANSWERED}")
             self.connection.send_status(self.number, status)
 
     def cancel(self) -> None:
-        """The caller is gone, or its time is over: nothing is sent any more."""
+        """Cancel the handler without sending a status, because the caller is gone or has timed out."""
         if self.task is not None and not self.task.done():
             self.answered = True
             self.connection.network.faults["handler cancelled"] += 1
@@ -250,7 +253,7 @@ class _ServerCall:
 
 
 class SimulatedServer:
-    """Takes servicers as `grpc.aio.server` does. Belongs to one life of a node."""
+    """A stand-in for `grpc.aio.server` that belongs to one process of a node."""
 
     def __init__(
         self, network: Network, watch: Watch | None = None, watch_rights: WatchRights = lambda *_: None
@@ -260,21 +263,21 @@ class SimulatedServer:
         self._watch_rights = watch_rights
         self._generic: list[grpc.GenericRpcHandler] = []
         self._registered: dict[str, Any] = {}
-        self._prompts: dict[str, Callable[[Any, bytes], bool]] = {}
+        self._inline_handlers: dict[str, Callable[[Any, bytes], bool]] = {}
         self.calls: dict[_ServerCall, None] = {}
         self.connections: dict[_Connection, None] = {}
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
-        """As grpc.aio's."""
+        """Register generic handlers, as in grpc.aio."""
         self._generic += handlers
 
     def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
-        """As grpc.aio's."""
+        """Register a service's method handlers, as in grpc.aio."""
         self._registered |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
-    def add_prompts(self, service: str, prompts: dict[str, Callable[[Any, bytes], bool]]) -> None:
-        """As kvwire's."""
-        self._prompts |= {f"/{service}/{name}": prompt for name, prompt in prompts.items()}
+    def add_prompts(self, service: str, handlers: dict[str, Callable[[Any, bytes], bool]]) -> None:
+        """Register a service's inline handlers, as in kvwire."""
+        self._inline_handlers |= {f"/{service}/{name}": handler for name, handler in handlers.items()}
 
     def _handler_of(self, path: str, metadata: Pairs) -> Any:
         if path in self._registered:
@@ -287,12 +290,13 @@ class SimulatedServer:
         return next((found for each in self._generic if (found := each.service(Details())) is not None), None)
 
     async def serve(self, call: _ServerCall, data: bytes) -> None:
-        """Runs a handler, to its answer."""
+        """Run a call's handler and send its status."""
         self.calls[call] = None
         try:
             await self._serve(call, data)
         except asyncio.CancelledError:
-            # Whoever cancelled has set `answered`; a handler that raises this by itself ends its stream without a status.
+            # `cancel` has already set `answered`. A handler that raises this itself resets the stream
+            # instead.
             call.answer(Status(Code.CANCELLED, "Received RST_STREAM with error code 8"))
             raise
         finally:
@@ -309,14 +313,14 @@ class SimulatedServer:
         request = handler.request_deserializer(data)
         watched = self._watch(request) if self._watch is not None else None
         peer = call.connection.peer
-        prompted = PromptedCall(self._network, call, peer)
+        inline_call = PromptedCall(self._network, call, peer)
         check_rights = self._watch_rights(call.metadata, request)
         if check_rights is not None:
-            prompted.on_respond = lambda answer: check_rights(
+            inline_call.on_respond = lambda answer: check_rights(
                 FORWARDED_RPCS[type(request)].response.FromString(answer)
             )
-        if call.path in self._prompts and self._prompts[call.path](prompted, data):
-            status = await prompted.status
+        if call.path in self._inline_handlers and self._inline_handlers[call.path](inline_call, data):
+            status = await inline_call.status
             if status is not None:
                 if watched is not None and status.code is Code.OK:
                     watched(FORWARDED_RPCS[type(request)].response.FromString(status.response))
@@ -342,8 +346,10 @@ class SimulatedServer:
 
     async def _serve_stream(self, call: _ServerCall, handler: Any, requests: Pipe, responses: Pipe) -> None:
         responses.on_dead = call.cancel
-        ends: list[Status] = []
-        context = ServerContext(self._network, call.metadata, call.timeout, ends.append, call.connection.peer)
+        statuses: list[Status] = []
+        context = ServerContext(
+            self._network, call.metadata, call.timeout, statuses.append, call.connection.peer
+        )
         with contextlib.suppress(grpc.aio.AbortError):
             async for response in handler.stream_stream(
                 requests.messages(handler.request_deserializer), context
@@ -353,12 +359,12 @@ class SimulatedServer:
                     check_rights(WatchResponse.FromString(data))
                 await responses.write(data)
         await responses.drain()
-        call.answer(ends[0] if ends else context.status_of(b""))
+        call.answer(statuses[0] if statuses else context.status_of(b""))
 
     async def stop(self, grace: float) -> None:
-        """Tells its connections that it goes, waits for calls under way, and cancels what is left after `grace` seconds.
+        """Send GOAWAY, wait up to `grace` seconds for the calls in flight, and cancel the rest.
 
-        Unregister the node before this.
+        Unregister the node from the network first.
         """
         for connection in list(self.connections):
             connection.send_goaway()
@@ -370,14 +376,14 @@ class SimulatedServer:
             call.cancel()
 
 
-# ---- connections --------------------------------------------------------------------------------------------------------
+# ---- Connections ----
 
 
 class _Connection:
-    """One connection of a channel to one life of a node, from the first attempt to its end."""
+    """One connection from a channel to one process of a node."""
 
     def __init__(self, channel: SimulatedChannel) -> None:
-        """Begins to connect. Raises PeerUnreachable if this side is gone."""
+        """Start connecting. Raise PeerUnreachable if the local endpoint is closed."""
         self.network = channel.network
         self.source = channel.endpoint.name
         self.target = channel.target
@@ -387,16 +393,16 @@ class _Connection:
         """The caller's address as the server sees it. Nodes accept a token without TLS only from loopback."""
         self.calls: dict[int, SimulatedCall] = {}
         self.pipes: dict[int, tuple[Pipe, Pipe]] = {}
-        """Of streams that are on their way to the server."""
-        self.ready = self.ended = self.leaving = False
+        """The pipes of the streaming calls that have not reached the server yet."""
+        self.ready = self.ended = self.is_draining = False
         self._life = -1
         self._server: SimulatedServer | None = None
         self._served: dict[int, _ServerCall] = {}
-        # Known to the network as a call that has no answer, and ends when either side dies.
-        self._line = self.network._open(self._endpoint, self.target, math.inf)
-        self._stream = f"connection {self._line.number}"
-        assert self._line.future is not None
-        self._line.future.add_done_callback(self._on_broken)
+        # The network tracks the connection as a call without a response, which fails when either side dies.
+        self._network_call = self.network._open(self._endpoint, self.target, math.inf)
+        self._stream = f"connection {self._network_call.number}"
+        assert self._network_call.future is not None
+        self._network_call.future.add_done_callback(self._on_broken)
         self._timer = self.network._loop.call_at_true(
             self.network._loop.now + CONNECT_S_MAX, self._on_connect_timeout
         )
@@ -408,7 +414,7 @@ class _Connection:
     def _reply(self, size: int, deliver: Callable[..., None], *args: Any) -> None:
         self._send(self.target, self.source, size, deliver, *args)
 
-    # (What runs at the server's side.)
+    # The server side.
 
     def _on_syn(self) -> None:
         node = self.network._node(self.target)
@@ -434,19 +440,19 @@ class _Connection:
         if node.server is None or node.context is None:
             self._reply(0, self.end, "GOAWAY received")
             return
-        if self.network.on_place(self.target, f"{path.rsplit('/', 1)[1]} {ARRIVED}"):
+        if self.network.on_crash_point(self.target, f"{path.rsplit('/', 1)[1]} {ARRIVED}"):
             return
         call = self._served[number] = _ServerCall(self, number, path, metadata, timeout)
         loop = self.network._loop
-        name = f"{self.target}:{path}#{self._line.number}.{number}"
+        name = f"{self.target}:{path}#{self._network_call.number}.{number}"
         call.task = loop.create_task(server.serve(call, data), name=name, context=node.context.copy())
-        self._line.handlers.append(call.task)
+        self._network_call.handlers.append(call.task)
         deadline = self.network._later(timeout, call.cancel) if timeout < math.inf else None
 
         def forget(task: asyncio.Task[None]) -> None:
             self._served.pop(number, None)
-            if task in self._line.handlers:
-                self._line.handlers.remove(task)
+            if task in self._network_call.handlers:
+                self._network_call.handlers.remove(task)
             if deadline is not None:
                 deadline.cancel()
 
@@ -458,24 +464,24 @@ class _Connection:
             call.cancel()
 
     def on_answer(self, place: str) -> None:
-        """A call is about to be answered."""
+        """Reach the crash point just before a response is sent."""
         if self.network._node(self.target).life == self._life:
-            self.network.on_place(self.target, place)
+            self.network.on_crash_point(self.target, place)
 
     def send_status(self, number: int, status: Status) -> None:
-        """A call's answer leaves, unless the process that made it is no more."""
+        """Send a call's status, unless the server's process has died."""
         if self.network._node(self.target).life == self._life:
             self._reply(100 + len(status.response), self._on_status, number, status)
 
     def send_goaway(self) -> None:
-        """The server takes no new calls."""
+        """Notify the client that the server accepts no new calls."""
         if self.network._node(self.target).life == self._life:
             self._reply(0, self._on_goaway)
 
-    # (What runs at the caller's side.)
+    # The client side.
 
     def begin(self, call: SimulatedCall) -> None:
-        """A call wants to be sent: now, or as soon as the connection is there."""
+        """Send a call now, or as soon as the connection is ready."""
         self.calls[call.number] = call
         if self.ready:
             self._transmit(call)
@@ -488,11 +494,11 @@ class _Connection:
         self._send(self.source, self.target, len(call.data), self._on_request, *arguments)
 
     def drop(self, call: SimulatedCall) -> None:
-        """The caller is done with a call; whoever serves it is told."""
+        """Remove a call that the client has ended, and notify the server."""
         del self.calls[call.number]
         if call.sent and not self.ended:
             self._send(self.source, self.target, 0, self._on_cancel, call.number)
-        self._end_if_left()
+        self._end_if_drained()
 
     def _on_ready(self) -> None:
         if self.ended:
@@ -507,16 +513,16 @@ class _Connection:
         call = self.calls.pop(number, None)
         if call is not None:
             call.finish(status)
-        self._end_if_left()
+        self._end_if_drained()
 
     def _on_goaway(self) -> None:
         if not self.ended:
-            self.leaving = True
+            self.is_draining = True
             self._channel.on_gone(self)
-            self._end_if_left()
+            self._end_if_drained()
 
-    def _end_if_left(self) -> None:
-        if self.leaving and not self.calls:
+    def _end_if_drained(self) -> None:
+        if self.is_draining and not self.calls:
             self.end("the connection is no longer needed")
 
     def _on_refused(self) -> None:
@@ -525,16 +531,16 @@ class _Connection:
     def _on_connect_timeout(self) -> None:
         self._fail("connection attempt timed out before receiving SETTINGS frame")
 
-    def _fail(self, why: str) -> None:
+    def _fail(self, reason: str) -> None:
         if not self.ended and not self.ready:
             address = f"ipv4:{self._channel.address}"
             self._channel.on_failed(
-                f"failed to connect to all addresses; last error: UNKNOWN: {address}: {why}"
+                f"failed to connect to all addresses; last error: UNKNOWN: {address}: {reason}"
             )
             self.end(self._channel.failed)
 
-    def _on_broken(self, line: asyncio.Future[Any]) -> None:
-        if line.cancelled() or line.exception() is None:
+    def _on_broken(self, future: asyncio.Future[Any]) -> None:
+        if future.cancelled() or future.exception() is None:
             return
         if self.ready:
             self.end("Socket closed")
@@ -542,38 +548,37 @@ class _Connection:
             self._fail("Failed to connect to remote host: connect: Connection reset by peer (104)")
 
     def reset(self) -> None:
-        """Both sides lose it, each at its own time: answers on their way are lost, handlers are cancelled."""
+        """Reset the connection. Responses in flight are lost, and the handlers are cancelled later."""
         for call in list(self._served.values()):
             self.network._later(self.network._rng.expovariate(1 / 0.01), call.cancel)
-        self._fail(
-            "Failed to connect to remote host: connect: Connection reset by peer (104)"
-        )  # (Unless it was ready.)
+        # This has no effect on a connection that was ready.
+        self._fail("Failed to connect to remote host: connect: Connection reset by peer (104)")
         self.end("recvmsg:Connection reset by peer")
 
-    def end(self, why: str) -> None:
-        """It is over: calls on it fail."""
+    def end(self, reason: str) -> None:
+        """Close the connection and fail its calls."""
         if self.ended:
             return
         self.ended = True
         self._timer.cancel()
-        self.network._calls.pop(self._line.number, None)
-        self._endpoint.calls.pop(self._line.number, None)
-        if self._line.future is not None:
-            self._line.future.cancel()
+        self.network._calls.pop(self._network_call.number, None)
+        self._endpoint.calls.pop(self._network_call.number, None)
+        if self._network_call.future is not None:
+            self._network_call.future.cancel()
         if self._server is not None:
             self._server.connections.pop(self, None)
         self._channel.on_gone(self)
         calls = self.calls
         self.calls = {}
         for call in calls.values():
-            call.finish(Status(Code.UNAVAILABLE, why))
+            call.finish(Status(Code.UNAVAILABLE, reason))
 
 
-# ---- the caller ---------------------------------------------------------------------------------------------------------
+# ---- The client ----
 
 
 class SimulatedChannel:
-    """`grpc.aio.Channel` as generated stubs use it. `address` is what the server's words name, "host:port".
+    """The subset of `grpc.aio.Channel` that generated stubs use. `address` is "host:port".
 
     With an empty `target`, each connection goes to the node that has `address` at that time.
     """
@@ -584,7 +589,7 @@ class SimulatedChannel:
         self._target = target
         self.address = address
         self.failed = ""
-        """Why there was no connection the last time; empty: there was one, or nobody tried."""
+        """The error of the last connection attempt, or "" if it succeeded or there was none."""
         self.closed = False
         self._connection: _Connection | None = None
         self._calls: dict[SimulatedCall, None] = {}
@@ -592,11 +597,11 @@ class SimulatedChannel:
         self._backoff_s = BACKOFF_S_MIN
         self._retry: asyncio.TimerHandle | None = None
         self._context = contextvars.copy_context()
-        """Of the process that it belongs to: when that stands still, so does the channel."""
+        """The context of the owning process, so that the channel pauses with it."""
 
     @property
     def target(self) -> str:
-        """The node that a new connection leads to."""
+        """The name of the node to which a new connection goes."""
         return self._target or self.network.node_at(self.address)
 
     def unary_unary(
@@ -606,7 +611,7 @@ class SimulatedChannel:
         response_deserializer: Callable[[bytes], Any] | None = None,
         _registered_method: bool | None = False,
     ) -> Callable[..., SimulatedCall]:
-        """A stub's method."""
+        """Return a stub method for a unary call."""
 
         def call(
             request: Any,
@@ -619,12 +624,12 @@ class SimulatedChannel:
             data = request if request_serializer is None else request_serializer(request)
             self._number += 1
             deadline = math.inf if timeout is None else self.network._loop.now + timeout
-            made = SimulatedCall(
+            new_call = SimulatedCall(
                 self, self._number, method, data, response_deserializer, deadline, checked(metadata)
             )
-            self._calls[made] = None
-            self.network._loop.call_soon(self._begin, made)
-            return made
+            self._calls[new_call] = None
+            self.network._loop.call_soon(self._begin, new_call)
+            return new_call
 
         return call
 
@@ -635,16 +640,16 @@ class SimulatedChannel:
         response_deserializer: Callable[[bytes], Any],
         _registered_method: bool | None = False,
     ) -> Callable[..., SimulatedStream]:
-        """A stub's method."""
+        """Return a stub method for a bidirectional stream."""
 
         def call(*, metadata: Iterable[tuple[str, str | bytes]] | None = None) -> SimulatedStream:
             self._number += 1
-            made = SimulatedStream(
+            new_call = SimulatedStream(
                 self, self._number, method, request_serializer, response_deserializer, checked(metadata)
             )
-            self._calls[made] = None
-            self.network._loop.call_soon(self._begin, made)
-            return made
+            self._calls[new_call] = None
+            self.network._loop.call_soon(self._begin, new_call)
+            return new_call
 
         return call
 
@@ -681,13 +686,13 @@ class SimulatedChannel:
                 self.failed = str(error)
 
     def on_ready(self) -> None:
-        """There is a connection."""
+        """Reset the error and the backoff after a successful connection."""
         self.failed = ""
         self._backoff_s = BACKOFF_S_MIN
 
-    def on_failed(self, why: str) -> None:
-        """There could be none. gRPC tries again by itself, and until that works every call fails at once."""
-        self.failed = why
+    def on_failed(self, reason: str) -> None:
+        """Schedule a reconnection with backoff. Until it succeeds, every call fails at once."""
+        self.failed = reason
         pause = self._backoff_s * self.network._rng.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
         self._backoff_s = min(self._backoff_s * BACKOFF_FACTOR, BACKOFF_S_MAX)
         if not self.closed:
@@ -696,16 +701,16 @@ class SimulatedChannel:
             )
 
     def on_gone(self, connection: _Connection) -> None:
-        """Another one is made with the next call."""
+        """Drop a closed connection, so that the next call opens a new one."""
         if self._connection is connection:
             self._connection = None
 
     def on_finished(self, call: SimulatedCall) -> None:
-        """A call ended."""
+        """Stop tracking a call that has ended."""
         self._calls.pop(call, None)
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """As grpc.aio's."""
+        """Return the connectivity state, as in grpc.aio."""
         if self.closed:
             return grpc.ChannelConnectivity.SHUTDOWN
         if self.failed:
@@ -717,7 +722,7 @@ class SimulatedChannel:
         )
 
     async def close(self, grace: float | None = None) -> None:
-        """Cancels calls under way, then closes."""
+        """Cancel the calls in flight and close the channel."""
         self.closed = True
         if self._retry is not None:
             self._retry.cancel()
@@ -728,7 +733,7 @@ class SimulatedChannel:
 
 
 class SimulatedCall:
-    """`grpc.aio.UnaryUnaryCall`."""
+    """A stand-in for `grpc.aio.UnaryUnaryCall`."""
 
     def __init__(
         self,
@@ -751,18 +756,18 @@ class SimulatedCall:
         self._deserialize = deserialize
         loop = channel.network._loop
         self._status: asyncio.Future[Status] = loop.create_future()
-        self._timer = loop.call_at_true(deadline, self._give_up, OVERDUE) if deadline < math.inf else None
+        self._timer = loop.call_at_true(deadline, self._abort, OVERDUE) if deadline < math.inf else None
 
     def finish(self, status: Status) -> None:
-        """The call has ended."""
+        """End the call with `status`, unless it has already ended."""
         if not self._status.done():
             self._status.set_result(status)
             if self._timer is not None:
                 self._timer.cancel()
             self._channel.on_finished(self)
 
-    def _give_up(self, status: Status) -> None:
-        """This side ends it."""
+    def _abort(self, status: Status) -> None:
+        """End the call locally and notify the server."""
         if status is OVERDUE:
             self._channel.network.faults["deadline exceeded"] += 1
         self.finish(status)
@@ -783,46 +788,46 @@ class SimulatedCall:
         return status.response if self._deserialize is None else self._deserialize(status.response)
 
     def cancel(self) -> bool:
-        """Ends the call; False: it had ended."""
+        """Cancel the call. Return False if it had already ended."""
         if self._status.done():
             return False
-        self._give_up(CANCELLED)
+        self._abort(CANCELLED)
         return True
 
     def cancelled(self) -> bool:
-        """Whether this side cancelled it."""
+        """Return True if the client cancelled the call."""
         return self._status.done() and self._status.result() is CANCELLED
 
     def done(self) -> bool:
-        """Whether it has ended."""
+        """Return True if the call has ended."""
         return self._status.done()
 
     def time_remaining(self) -> float | None:
-        """Seconds; None: it has no deadline."""
+        """Return the seconds until the deadline, or None if there is none."""
         return (
             None if self.deadline == math.inf else max(self.deadline - self._channel.network._loop.now, 0.0)
         )
 
     async def code(self) -> grpc.StatusCode:
-        """The status, when it is there."""
+        """Wait for the status and return its code."""
         return (await asyncio.shield(self._status)).code
 
     async def details(self) -> str:
-        """The status's words."""
+        """Wait for the status and return its message."""
         return (await asyncio.shield(self._status)).details
 
     async def initial_metadata(self) -> grpc.aio.Metadata:
-        """None is ever sent."""
+        """Wait for the status and return empty metadata, since the server never sends any."""
         await asyncio.shield(self._status)
         return grpc.aio.Metadata()
 
     async def trailing_metadata(self) -> grpc.aio.Metadata:
-        """What came with the status."""
+        """Wait for the status and return its metadata."""
         return grpc.aio.Metadata(*(await asyncio.shield(self._status)).trailing)
 
 
 class SimulatedStream(SimulatedCall):
-    """`grpc.aio.StreamStreamCall`, without a deadline."""
+    """A stand-in for `grpc.aio.StreamStreamCall`, without a deadline."""
 
     def __init__(
         self,
@@ -838,26 +843,26 @@ class SimulatedStream(SimulatedCall):
         self._parse = parse
         self.requests = Pipe(channel.network, channel.endpoint.name, channel.target)
         self.responses = Pipe(channel.network, channel.target, channel.endpoint.name)
-        self.requests.on_dead = lambda: self._give_up(Status(Code.UNAVAILABLE, "keepalive watchdog timeout"))
+        self.requests.on_dead = lambda: self._abort(Status(Code.UNAVAILABLE, "keepalive watchdog timeout"))
 
     def finish(self, status: Status) -> None:
-        """The call has ended."""
+        """End the call and abort both directions."""
         super().finish(status)
         self.requests.break_off()
         self.responses.break_off()
 
     async def write(self, request: Any) -> None:
-        """Sends one."""
+        """Send one request."""
         if self.done():
             raise asyncio.InvalidStateError("RPC already finished.")
         await self.requests.write(self._serialize(request))
 
     async def done_writing(self) -> None:
-        """Half-closes."""
+        """Half-close the stream."""
         await self.requests.write(None)
 
     async def read(self) -> Any:
-        """The next response, or EOF. Raises what the call failed with."""
+        """Return the next response or EOF. Raise the call's error if it failed."""
         if (data := await self.responses.read()) is not None:
             return self._parse(data)
         await self

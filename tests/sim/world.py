@@ -1,7 +1,6 @@
-"""A cluster of whole nodes in a simulated world: the machines, the network between them, their time, and the verdict.
+"""The simulated world: a cluster's machines, the network between them, their clocks, and the violations.
 
-Owns: what belongs to no single machine. Never: decides when what fails (`faults` does), what clients ask (`workload` does), or
-what a node must not do (`witness` does).
+`faults` decides what fails, `workload` what clients send, and `invariant_checker` what nodes must not do.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from .history import Violation
 from .invariant_checker import InvariantChecker
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group
 from .machine import EPOCH_MS, SimNode
-from .named_crash_points import Places, PowerCut
+from .named_crash_points import CrashPoints, PowerCut
 from .network import Network
 from .trace import VIOLATION, Trace
 
@@ -37,7 +36,7 @@ SUCCESSOR_LATER_MS = 3_600_000
 
 
 class World:
-    """Nodes, network, clocks, and everything that is known about the run."""
+    """The machines, the network and the shared state of one simulated cluster."""
 
     def __init__(
         self,
@@ -53,15 +52,25 @@ class World:
         clocks_keep_bound: bool = False,
         is_successor: bool = False,
     ) -> None:
-        """`leader_lease`: whether leaders have leases; None: as the seed says. `spares`: machines that may join later.
-        `is_founded`: whether the nodes begin with the cluster's first map; else they found it by themselves.
-        `clocks_keep_bound`: they drift within `clock.drift_max`, also without leaders' leases.
-        `is_successor`: the cluster replaces a lost one, an hour after that one began and under another id."""
+        """Create the machines without starting them.
+
+        Args:
+            loop: The simulated event loop.
+            trace: Receives the events of the run.
+            nodes: The number of initial members.
+            shards: The number of shards.
+            replication_factor: The number of replicas per shard.
+            leader_lease: Whether leaders use leases. None lets the seed decide.
+            spares: The number of extra machines that may join later.
+            is_founded: True if the nodes start with the initial cluster map, False if they must bootstrap.
+            clocks_keep_bound: Keep the drift within `clock.drift_max` even without leader leases.
+            is_successor: True if the cluster replaces a lost one. It starts an hour later with another id.
+        """
         self._clocks_keep_bound = clocks_keep_bound
         self._numbers = [
             number + 10 * (is_successor and number > nodes) for number in range(1, nodes + spares + 1)
         ]
-        """The numbers in the machines' names. A spare with a lost member's name would join as `n4~2`, unlike its machine."""
+        """The numbers in the machine names. A spare that reused a lost member's name would join as `n4~2`."""
         self._cluster_id = "sim-2" if is_successor else "sim"
         self.epoch_ms = EPOCH_MS + SUCCESSOR_LATER_MS * is_successor
         """The true date at time 0, in Unix milliseconds."""
@@ -70,19 +79,19 @@ class World:
         self.think_time_factor = 1.0
         """Multiplies the pauses of the clients, so that a run with many workloads stays affordable."""
         self.first_rules: AccessRules | None = None
-        """The access rules with which the cluster is founded."""
+        """The access rules with which the cluster is bootstrapped."""
         self.sdk_token = ""
-        """The token that all clients of the SDK present, if any."""
+        """The token that all SDK clients present, if any."""
         self.loop = loop
         self.trace = trace
         self.rng = loop.random("world")
         self.faults: Counter[str] = Counter()
         self.violations: list[Violation] = []
         self.over = False
-        """The verdict is out; what is still torn down says nothing."""
+        """True once the run has ended. Violations during teardown are ignored."""
         self.network = Network(loop, loop.random("network"), trace=trace)
-        self.places = Places(lambda sim, place, power: sim.die(place, power))
-        self.network.on_place = lambda name, place: (
+        self.places = CrashPoints(lambda sim, place, power: sim.die(place, power))
+        self.network.on_crash_point = lambda name, place: (
             name in self.nodes and self.places.reach(self.nodes[name], place)
         )
         self.config = self._random_config(nodes + spares, shards, replication_factor)
@@ -93,18 +102,17 @@ class World:
             self.config = self.config.model_copy(update={"election": election})
         self.network.addresses = dict(self.config.cluster.members)
         self.listed: dict[NodeName, Mapping[NodeName, str]] = {}
-        """`cluster.members` of the nodes whose files are not kept up to date."""
-        if (
-            spares and not is_founded
-        ):  # A new cluster waits for all configured nodes, so the founders list only each other.
+        """The `cluster.members` setting of the nodes whose configuration files are not kept up to date."""
+        if spares and not is_founded:
+            # Bootstrap waits for all configured nodes, so the initial members list only each other.
             founders = {name: self.config.cluster.members[name] for name in self.founders}
             self.listed = dict.fromkeys(founders, founders)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
-        """Told when a leader has put a change of its shard's replicas into its log, before anybody else hears of it."""
+        """Called when a leader has appended a configuration change, before it is replicated."""
         self.witness = InvariantChecker(self)
-        self._asleep: asyncio.Future[None] | None = None
+        self._sleeper: asyncio.Future[None] | None = None
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         rng = self.loop.random("config")
@@ -116,7 +124,8 @@ class World:
                 id=self._cluster_id, shards=shards, replication_factor=replication_factor, members=members
             ),
         )
-        # Far below what the configuration permits, so that segments roll, tables are flushed and logs are cut all the time.
+        # These are far below the configurable minimums, so that rotation, flushes and compaction happen
+        # constantly.
         storage = config.storage.model_copy(
             update={
                 "segment_size_bytes": rng.choice((8, 16, 64)) * KIB,
@@ -129,72 +138,77 @@ class World:
         return config.model_copy(update={"storage": storage, "replication": replication, "watch": watch})
 
     def config_of(self, name: NodeName) -> Config:
-        """Return what a node's configuration file says now."""
+        """Return the current contents of a node's configuration file."""
         members = {**self.listed.get(name, self.config.cluster.members), name: self.network.addresses[name]}
         node = NodeConfig(name=name, listen=members[name], data_dir="simulated")  # type: ignore[arg-type]
         cluster = self.config.cluster.model_copy(update={"members": members})
         return self.config.model_copy(update={"node": node, "cluster": cluster})
 
     def move(self, addresses: Mapping[NodeName, str]) -> None:
-        """Give stopped machines new addresses, and write those into every file that `listed` does not override."""
+        """Give stopped machines new addresses, and update every configuration that `listed` does not
+        override.
+        """
         assert not any(self.nodes[name].up for name in addresses)
         self.network.addresses.update(addresses)
         cluster = self.config.cluster.model_copy(update={"members": dict(self.network.addresses)})
         self.config = self.config.model_copy(update={"cluster": cluster})
 
     def monotonic_clock(self, name: NodeName) -> tuple[float, float]:
-        """A machine's own: how fast it runs (with leases within what they tolerate), and what it shows at time 0."""
+        """Return the rate and the offset of a machine's monotonic clock.
+
+        With leases, the drift is within bounds.
+        """
         rng = self.loop.random(f"monotonic clock {name}")
         election = self.config.election
         is_bounded = election.leader_lease or self._clocks_keep_bound
         drift = self.config.clock.drift_max if is_bounded else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
         return 1.0 + rng.uniform(-drift, drift) * 0.999, rng.uniform(0.0, 1e5)
 
-    # ---- the world's own time ---------------------------------------------------------------------------------------
+    # ---- Time and reporting ----
 
     def outside(self, delay: float, callback: Callable[..., Any], *args: Any) -> None:
-        """Calls back later, outside of all nodes."""
+        """Run a callback after `delay` seconds of true time, outside all nodes."""
         self.loop.call_at_true(self.loop.now + delay, callback, *args, context=self.network._context)
 
     async def sleep(self, seconds: float) -> None:
-        """Waits in virtual time."""
+        """Sleep in virtual time."""
         future = self.loop.create_future()
         self.loop.call_later(seconds, lambda: None if future.done() else future.set_result(None))
         await future
 
     async def sleep_unless_broken(self, seconds: float) -> None:
-        """The same, until a promise is broken."""
-        self._asleep = future = self.loop.create_future()
+        """Sleep in virtual time, but wake up early on a violation."""
+        self._sleeper = future = self.loop.create_future()
         self.loop.call_later(seconds, lambda: None if future.done() else future.set_result(None))
         if not self.violations:
             await future
 
     def note(self, node: str, text: str) -> None:
-        """An event for the trace."""
+        """Add an event to the trace."""
         self.trace.event(node, text)
 
     def violate(self, rule: str, message: str, error: BaseException | None = None) -> None:
-        """A promise is broken."""
+        """Record a violation of the invariant named `rule`."""
         if self.over:
             return
         violation = Violation(rule, f"at {self.loop.now:.6f} s: {message}")
         self.violations.append(violation)
         self.note("", f"{VIOLATION}{violation}")
-        if self._asleep is not None and not self._asleep.done():
-            self._asleep.set_result(None)
+        if self._sleeper is not None and not self._sleeper.done():
+            self._sleeper.set_result(None)
         if error is not None and error.__traceback__ is not None:
             self.note("", "".join(traceback.format_exception(error)[-12:]))
 
     def live(self) -> list[SimNode]:
-        """Members that run and have their own disk."""
+        """Return the members that are running on an intact disk."""
         return [node for node in self.nodes.values() if node.up and node.belongs and not node.lost]
 
 
-# ---- what nodes log -----------------------------------------------------------------------------------------------------
+# ---- Node logs ----
 
 
 def log_to(world: World) -> None:
-    """What nodes log becomes part of the trace."""
+    """Redirect the nodes' log output into the world's trace."""
 
     def into_trace(_: Any, method: str, fields: Any) -> Any:
         group = current_group()

@@ -73,7 +73,7 @@ def make_driver(
         on_space_wanted=lambda: None,
         on_watched=lambda shard: None,
         on_settled=lambda shard, settled: None,
-        on_disk_moves_again=lambda seconds: None,
+        on_disk_stall_ended=lambda seconds: None,
     )
 
 
@@ -111,7 +111,7 @@ class RouterHarness:
             self._push,
         )
         self.router = Router("1", self.map, self.local, transport, lambda node: True)
-        self.ranges = RangeRouter(self.router)
+        self.ranges = RangeRouter(self.router, self.local)
         for replica in self.replicas.values():
             proposal_bytes.track(replica)
             self._lead(replica)

@@ -188,8 +188,8 @@ def get(
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
     left = (
         ""
-        if found.ttl is None
-        else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
+        if found.ttl_remaining is None
+        else f", {duration_text(found.ttl_remaining)} left" + f" of lease {found.lease}" * bool(found.lease)
     )
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Result(
@@ -442,23 +442,21 @@ def write_status(
 
     Exits with code 1 if the write is unknown, and with code 4 if --wait times out.
     """
-    from kvclient import OperationState
+    from kvclient import WriteState
 
     deadline = time.monotonic() + context.timeout_s
     with open_client(context) as client:
-        result = client.operation(operation_id)
+        result = client.write_status(operation_id)
         while (
-            wait
-            and result.state in (OperationState.PENDING, OperationState.UNKNOWN)
-            and time.monotonic() < deadline
+            wait and result.state in (WriteState.PENDING, WriteState.UNKNOWN) and time.monotonic() < deadline
         ):
             time.sleep(SETTLE_POLL_S)
-            result = client.operation(operation_id)
-    is_known = result.state is not OperationState.UNKNOWN
+            result = client.write_status(operation_id)
+    is_known = result.state is not WriteState.UNKNOWN
     if not is_known and not context.as_json:
         raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
     cause_text = ""
-    if result.state is OperationState.SUPERSEDED:
+    if result.state is WriteState.SUPERSEDED:
         winner = f"revision {result.superseded_by}" if result.superseded_by else "an unknown write"
         cause_text = f"  by {winner} ({result.reason.name.lower().replace('_', ' ')})"
     revision_text = f"  revision {result.revision}" if result.revision else ""
@@ -476,7 +474,7 @@ def write_status(
         Notice(served_text(result.served), aside=True),
     ]
     yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
-    if wait and result.state is OperationState.PENDING:
+    if wait and result.state is WriteState.PENDING:
         raise CliError(
             ExitCode.UNAVAILABLE,
             "PENDING",

@@ -81,9 +81,7 @@ class Checks:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 
-    async def settled(
-        self, client: kvclient.AsyncClient, operation_id: str
-    ) -> kvclient.OperationResult | None:
+    async def settled(self, client: kvclient.AsyncClient, operation_id: str) -> kvclient.WriteStatus | None:
         """Poll an eventual write until its outcome is final or the timeout expires.
 
         Returns:
@@ -93,8 +91,8 @@ class Checks:
         result = None
         while time.monotonic() < deadline:
             try:
-                result = await client.operation(operation_id, timeout=NODE_TIMEOUT_S)
-                if result.state not in (kvclient.OperationState.PENDING, kvclient.OperationState.UNKNOWN):
+                result = await client.write_status(operation_id, timeout=NODE_TIMEOUT_S)
+                if result.state not in (kvclient.WriteState.PENDING, kvclient.WriteState.UNKNOWN):
                     break
             except kvclient.KvError:
                 pass  # Retry, because an election or a restart may be in progress.

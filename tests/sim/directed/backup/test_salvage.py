@@ -50,7 +50,7 @@ async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """Every pair of lengths of the two logs, and a shard that is lost altogether."""
-    await kv.txn().then(*(Put(key, "v") for key in KEYS)).run()
+    await kv.txn().then(*(Put(key, "v") for key in KEYS)).commit()
     await asyncio.sleep(2)
     left = remains(cluster, "n2")
     seen = set()
@@ -96,7 +96,7 @@ async def test_salvage_without_a_whole_log_takes_the_latest_flush(
         found = Salvage(given)
         assert contents(found.chunks())[b"k"].value == b"n2"
         assert sorted(found.header.losses[:3]) == [
-            "Shard 0 is as the last flush left it: ALL LATER WRITES ARE LOST.",
-            "Shard 0 of n2 cannot be replayed: it is damaged.",
-            "Shard 0 of n3 cannot be replayed: it is damaged.",
+            "Shard 0 of n2 cannot be replayed: it is corrupt.",
+            "Shard 0 of n3 cannot be replayed: it is corrupt.",
+            "Shard 0 was recovered only up to its last flush: ALL LATER WRITES ARE LOST.",
         ]

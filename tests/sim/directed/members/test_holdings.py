@@ -37,7 +37,7 @@ async def test_replica_that_comes_back_gives_no_number_twice(
         holdings.give_up(0)
         await cluster.until(lambda: 0 in node.replicas or holdings.take(0, ("n1", "n2", "n3")))
         node.core.replica_set.serve_if_due(node.replicas[0])
-        with pytest.raises(Unavailable, match="has come back"):
+        with pytest.raises(Unavailable, match="has moved back"):
             await node.kv.put(put, context)
     node.replicas[0].holder.on_sequenced(node.me, 1)
     assert (first.operation_id, (await node.kv.put(put, context)).operation_id) == ("0.n3.1.1", "0.n3.1.2")
@@ -146,7 +146,7 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
 
     def replace_and_stop(*arguments: Any) -> None:
         replace(*arguments)
-        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "give up shard 0")
+        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
     with patch.object(node.env.store, "replace", replace_and_stop):
         node.membership.replica_manager.give_up(0)
@@ -161,7 +161,7 @@ async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, k
     node = cluster.node(cluster.leader(0).name)
     keys = spread(b"k", 2, 2)
     async with kv.watch(prefix="k") as changes, kv.lock("job"), kv.lease(20) as lease:
-        await kv.txn().then(*(Put(key, "1", ttl=1) for key in keys)).run()
+        await kv.txn().then(*(Put(key, "1", ttl=1) for key in keys)).commit()
         await kv.put(keys[0], "2", consistency="eventual")
         await kv.put(keys[0], "3", lease=lease)
         await changes.next()
