@@ -1,7 +1,7 @@
-"""Runs tests of the SDK against a `FakeCluster` on the simulator's network and event loop, instead of sockets.
+"""Runs SDK tests against a `FakeCluster` on the simulator's network and event loop, without sockets.
 
-The SDK uses the virtual clock, so its timeouts are exact and cost no real time. A test that needs whole nodes uses
-`on_simulated_cluster` instead.
+The SDK uses the virtual clock, so its timeouts are exact and cost no real time. A test that needs whole
+nodes uses `on_simulated_cluster` instead.
 """
 
 from __future__ import annotations
@@ -66,7 +66,8 @@ def run_on_fake_network(coroutine: Coroutine[Any, Any, Result]) -> Result:
 def on_fake_network(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Make a coroutine function a test that runs in virtual time.
 
-    A parameter `cluster` receives a running `FakeCluster`, and `kv` a client of it. Other parameters are pytest fixtures.
+    A parameter `cluster` receives a running `FakeCluster`, and `kv` a client of it. Other parameters are
+    pytest fixtures.
     """
     parameters = inspect.signature(test).parameters
 
@@ -83,7 +84,7 @@ def on_fake_network(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[
     def wrapper(**fixtures: Any) -> None:
         run_on_fake_network(with_cluster(fixtures))
 
-    remaining = [one for name, one in parameters.items() if name not in ("cluster", "kv")]
+    remaining = [parameter for name, parameter in parameters.items() if name not in ("cluster", "kv")]
     wrapper.__signature__ = inspect.Signature(remaining)  # type: ignore[attr-defined]
     return wrapper
 

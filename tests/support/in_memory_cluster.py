@@ -1,4 +1,4 @@
-"""Whole nodes in one event loop on virtual time: the product but for its server, its disk and its network."""
+"""Runs real nodes on one event loop in virtual time, with a simulated disk and network and no gRPC server."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ EPOCH_MS = 1_700_000_000_000
 SHARDS = 4
 
 
-class Wires(PostsByCall):
-    """A transport: every message arrives at once, as its bytes; nothing reaches a node that is cut off."""
+class InMemoryTransport(PostsByCall):
+    """A transport that delivers a serialized copy of each message immediately, unless a node is cut off."""
 
     def __init__(self, cluster: InMemoryCluster, name: str) -> None:
         super().__init__()
@@ -38,39 +38,36 @@ class Wires(PostsByCall):
         return self._cluster.nodes[to]
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """See `Transport`."""
-        answer = await self._node(to).peer_handler.handle(copied(request))
+        response = await self._node(to).peer_handler.handle(copied(request))
         self._node(to)
-        return copied(answer)
+        return copied(response)
 
     async def install_snapshot(self, to: str, requests: AsyncIterable[Any], timeout: float) -> Any:
-        """See `Transport`."""
 
-        async def parts() -> AsyncIterator[Any]:
+        async def chunks() -> AsyncIterator[Any]:
             async for request in requests:
                 yield copied(request)
 
-        return await self._node(to).peer_handler.install_snapshot(parts())
+        return await self._node(to).peer_handler.install_snapshot(chunks())
 
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        """See `Transport`."""
         node = self._node(to)
         return copied(
             await dispatch(node.kv, copied(request), RequestContext(node.loop.time() + timeout, hops))
         )
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing, because there are no connections."""
 
 
 class InMemoryCluster:
-    """Three nodes that hold every shard."""
+    """Three nodes, each with a replica of every shard."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
         self.cut_off: set[str] = set()
         self.cut_off_is_dead = False
-        """Nobody listens there."""
+        """If true, calls to a node that is cut off fail as refused, as if its process had died."""
         members = {name: f"127.0.0.1:{7401 + at}" for at, name in enumerate(("n1", "n2", "n3"))}
         self.nodes = {name: self._node(name, members) for name in members}
         for node in self.nodes.values():
@@ -83,9 +80,9 @@ class InMemoryCluster:
             cluster=Cluster(id="unit", shards=SHARDS, replication_factor=3, members=members),
             replication=Replication(entries_retained=1),
         )
-        transport: Any = Wires(self, name)
+        transport: Any = InMemoryTransport(self, name)
         disk: Any = SimulatedDisk(rng)
-        ports = Environment(
+        env = Environment(
             loop=self.loop,
             disk=disk,
             store=MemoryStore(rng),
@@ -98,35 +95,34 @@ class InMemoryCluster:
             on_fatal=_fail,
             on_removed=lambda: None,
         )
-        return Node(config, ports, founded(config))
+        return Node(config, env, founded(config))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Lets virtual time pass until it is so."""
+        """Advance virtual time until `condition` is true."""
         while not condition():
             await asyncio.sleep(0.01)
 
     async def led(self) -> None:
-        """Waits until every shard has a leader that all know, and each node has caught up."""
+        """Wait until every replica knows its leader and has caught up."""
         replicas = [replica for node in self.nodes.values() for replica in node.replicas.values()]
         await self.until(lambda: all(replica.raft.leader and replica.caught_up for replica in replicas))
 
     def leader(self, shard: int) -> Node:
-        """Of the shard."""
         return next(node for node in self.nodes.values() if node.replicas[shard].is_leader)
 
     async def put(self, key: bytes, value: bytes = b"v", at: str = "n1", **fields: Any) -> kv_pb2.PutResponse:
-        """A strong put, unless `consistency` says something else."""
+        """Put a key through node `at`. The write is strong unless `fields` sets `consistency`."""
         node = self.nodes[at]
         request = kv_pb2.PutRequest(key=key, value=value, **fields)
         return await node.kv.put(request, RequestContext(self.loop.time() + 5.0))
 
     async def stop(self) -> None:
-        """Ends all nodes."""
+        """Stop all nodes."""
         await asyncio.gather(*(node.stop() for node in self.nodes.values()))
 
 
 def copied(message: Any) -> Any:
-    """As it arrives."""
+    """Return a copy of `message` made by serializing and parsing it."""
     return type(message).FromString(message.SerializeToString())
 
 
@@ -135,7 +131,7 @@ def _fail(error: BaseException) -> None:
 
 
 def on_in_memory_cluster(test: Callable[[InMemoryCluster], Awaitable[None]]) -> Callable[[], None]:
-    """A test of three nodes with leaders, in virtual time."""
+    """Run a test in virtual time with an `InMemoryCluster` whose shards all have leaders."""
 
     @functools.wraps(test)
     def in_virtual_time() -> None:

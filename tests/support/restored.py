@@ -1,4 +1,4 @@
-"""Playgrounds that come from a backup."""
+"""Helpers for restoring a backup into a playground cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cluster import create_cluster
 
 
 def kvnode(*arguments: object, exit_code: int = 0) -> subprocess.CompletedProcess[bytes]:
-    """A command of the server's."""
+    """Run the `kvnode` command and assert its exit code."""
     done = subprocess.run(
         [sys.executable, "-m", "kvnode", *map(str, arguments)], capture_output=True, timeout=90
     )
@@ -37,11 +37,11 @@ def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on:
 
 
 def in_place_of(old: Playground, name: str, shards: int) -> Playground:
-    """Another cluster at the same addresses, which is not started."""
+    """Create a new cluster with the addresses of `old`, without starting it."""
     port = int(old.endpoints[0].rpartition(":")[2])
     return create_cluster(old.directory.with_name(name), len(old.names), shards, None, base_port=port)
 
 
 async def everything(kv: kvclient.AsyncClient) -> dict[bytes, Any]:
-    """As `contents` has it."""
-    return {one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="")}
+    """Return the value, revision and version of every key."""
+    return {item.key: (item.value, item.revision, item.version) async for item in kv.range(prefix="")}

@@ -1,4 +1,4 @@
-"""A node's router on its real driver, with one shard or more, a log without a disk, and peers that are answered for."""
+"""A harness that runs one node's router on a real driver, with a fake WAL and scripted peers."""
 
 from __future__ import annotations
 
@@ -29,28 +29,27 @@ VOTERS = ("1", "2", "3")
 
 
 class InstantLog:
-    """A log whose every write is durable at once."""
+    """A fake WAL whose writes are durable immediately."""
 
     sync_s = 0.0
 
     def write(self, batch: object) -> None:
-        """Keeps nothing."""
+        """Discard the batch."""
 
 
 class InlineWorker:
-    """Runs what is submitted at once."""
+    """A worker that runs each submitted function immediately."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
 
     def submit(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
-        """See `Worker`."""
         future = self._loop.create_future()
         future.set_result(function(*args, **kwargs))
         return future
 
     def close(self) -> None:
-        """Nothing waits."""
+        """Do nothing, because no work is ever queued."""
 
 
 def make_driver(
@@ -78,10 +77,18 @@ def make_driver(
 
 
 class RouterHarness:
-    """Node "1"; `answer` is what the next forwarded request gets, `index` what a leader says to a read."""
+    """Node "1" of three, which starts as the leader of every shard.
+
+    The harness also acts as the node's outbox and transport.
+
+    Attributes:
+        replica: The replica of shard 0.
+        answer: The response to forwarded requests, or an exception to raise instead.
+        index: The index that a remote leader returns for a ReadIndex request.
+        answers_rounds: If true, a follower acknowledges each heartbeat round immediately.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shards: int = 1) -> None:
-        """It leads every shard; most tests need `replica`, the first."""
         self.loop = loop
         self.forwarded: list[tuple[str, int]] = []
         self.answer: Any = None
@@ -161,19 +168,19 @@ class RouterHarness:
             replica.on_durable(ready.durable, self.loop.time())
 
     def follow(self, name: str, shard: int = 0) -> None:
-        """The node follows another one; "": nobody."""
+        """Make the replica a follower of `name`. An empty name means that no leader is known."""
         raft = self.replicas[shard].raft
         raft.become_follower(2, name, self.loop.time())
         raft.deadline = self.loop.time() + 60
         self.driver.wake(shard)
 
-    # ---- the outbox: what peers would answer ------------------------------------------------------------------------
+    # ---- outbox ----
 
     def send(self, shard: int, to: str, message: object) -> None:
-        """Nobody answers a campaign."""
+        """Drop the message, so that vote requests get no response."""
 
     def want_append(self, shard: int, to: str) -> None:
-        """Every append is taken at once."""
+        """Acknowledge the next append immediately on behalf of the follower."""
         raft = self.replicas[shard].raft
         if to not in raft.progress:
             return
@@ -185,16 +192,16 @@ class RouterHarness:
             self.driver.wake(shard)
 
     def want_snapshot(self, shard: int, to: str) -> None:
-        """Nobody is behind."""
+        """Do nothing, because no follower lags."""
 
     def pump(self) -> None:
-        """Everything wanted has been answered already."""
+        """Do nothing, because no messages are queued."""
 
     def want_eventual(self, at_once: bool) -> None:
-        """Nothing spreads."""
+        """Do nothing, so that eventual writes stay on this node."""
 
     def want_round(self) -> None:
-        """Every round is answered."""
+        """Start a heartbeat round, and acknowledge it if `answers_rounds` is set."""
         self._round += 1
         now = self.loop.time()
         for shard, replica in self.replicas.items():
@@ -206,14 +213,14 @@ class RouterHarness:
                 replica.raft.on_lead_ack("2", ack, self._round, now, now)
                 self.driver.wake(shard)
 
-    # ---- the transport ----------------------------------------------------------------------------------------------
+    # ---- transport ----
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """A leader's answer to a read."""
+        """Respond to a ReadIndex request with `index`."""
         return replication_pb2.ReadIndexResponse(index=self.index)
 
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
-        """Another node's answer."""
+        """Record the forwarded request, then return or raise `answer`."""
         self.forwarded.append((to, hops))
         if isinstance(self.answer, Exception):
             raise self.answer

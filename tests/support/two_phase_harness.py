@@ -1,4 +1,4 @@
-"""A node with several shards and two-phase commit, in virtual time: waits cost nothing, and end when they should."""
+"""A harness that runs two-phase commit on one node with several shards, in virtual time."""
 
 from __future__ import annotations
 
@@ -20,11 +20,14 @@ from tests.support.router_harness import RouterHarness
 from tests.support.state_machine import Part, named, part
 
 PUSH_AFTER = 1.0
-BEAT = 0.05
+TICK_INTERVAL = 0.05
 
 
 class TwoPhaseHarness(RouterHarness):
-    """Node "1" leads all shards, hears its followers, and is told regularly to recover, if `recovers`."""
+    """Node "1", which leads every shard and has responsive followers.
+
+    If `recovers` is set, the node periodically pushes abandoned transactions.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shards: int = 2) -> None:
         super().__init__(loop, shards)
@@ -35,65 +38,65 @@ class TwoPhaseHarness(RouterHarness):
             self.router, transport, self._clock, PUSH_AFTER, random.Random(0), self.observer.recorder
         )
         self.pushed: list[Txn] = []
-        self._beat()
+        self._tick()
 
     def _push(self, shard: int, txn: Txn) -> None:
         self.two_phase.pushes.push(shard, txn)
 
-    def _beat(self) -> None:
+    def _tick(self) -> None:
         self.want_round()
         if self.recovers:
             self.two_phase.pushes.step()
-        self.loop.call_later(BEAT, self._beat)
+        self.loop.call_later(TICK_INTERVAL, self._tick)
 
     def note_pushes(self) -> None:
-        """Whoever is pushed is noted, and lives on."""
+        """Record pushes in `pushed` instead of performing them."""
         self.local.locks.push = lambda shard, txn: self.pushed.append(txn)
 
     def context(self, seconds: float = 5.0) -> RequestContext:
-        """A caller that waits so long."""
+        """Return a request context whose deadline is `seconds` from now."""
         return RequestContext(self.loop.time() + seconds)
 
     def key(self, shard: int, name: bytes = b"") -> bytes:
-        """A key of the shard."""
+        """Return a key that ends in `name` and belongs to `shard`."""
         return next(key for n in range(99) if self.map.shard_of(key := b"{%d}%b" % (n, name)) == shard)
 
-    def state(self, one: Txn, shard: int = 0) -> State:
-        """What the shard knows of a transaction."""
-        return self.replicas[shard].machine.transactions.state_of(one)
+    def state(self, txn: Txn, shard: int = 0) -> State:
+        """Return the state of a transaction in `shard`."""
+        return self.replicas[shard].machine.transactions.state_of(txn)
 
-    # ---- what others have done ----------------------------------------------------------------------------------------
+    # ---- log entries proposed on behalf of remote coordinators ----
 
     async def propose(self, shard: int = 0, **operation: Any) -> Any:
-        """An entry of the shard's log, as any leader could have proposed it; its outcome."""
+        """Propose a command directly to the shard's log and return its result."""
         return await self.local.propose(
             self.replicas[shard], replication_pb2.Command(**operation), self.context()
         )
 
     async def prepare(
-        self, one: Txn, work: Part, shard: int = 0, anchor: int = 0, participants: tuple[int, ...] = (0, 1)
+        self, txn: Txn, work: Part, shard: int = 0, anchor: int = 0, participants: tuple[int, ...] = (0, 1)
     ) -> Any:
-        """A vote, whose coordinator is somewhere else."""
+        """Prepare a transaction in `shard` as a remote coordinator would."""
         return await self.propose(
             shard,
             prepare=replication_pb2.PrepareCommand(
-                transaction=named(one), anchor=anchor, participants=participants, part=work
+                transaction=named(txn), anchor=anchor, participants=participants, part=work
             ),
         )
 
-    async def lock(self, one: Txn, *operations: kv_pb2.BatchOperation, shard: int = 0) -> Any:
-        """A vote that locks what the operations need."""
-        return await self.prepare(one, part(*operations), shard)
+    async def lock(self, txn: Txn, *operations: kv_pb2.BatchOperation, shard: int = 0) -> Any:
+        """Prepare a transaction that locks the keys of `operations`."""
+        return await self.prepare(txn, part(*operations), shard)
 
-    async def decide(self, one: Txn, commit: bool = True, shard: int = 0) -> Any:
-        """A decision in the anchor's log."""
+    async def decide(self, txn: Txn, commit: bool = True, shard: int = 0) -> Any:
+        """Write a transaction's decision to the log of `shard`, its anchor."""
         return await self.propose(
-            shard, decide=replication_pb2.DecideCommand(transaction=named(one), commit=commit, succeeded=True)
+            shard, decide=replication_pb2.DecideCommand(transaction=named(txn), commit=commit, succeeded=True)
         )
 
 
 async def turns(count: int = 50) -> None:
-    """Lets everything happen that needs no time."""
+    """Run `count` event loop iterations without advancing virtual time."""
     for _ in range(count):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""Errors as gRPC knows them, and back."""
+"""Tests of the conversion between kvnode errors and gRPC statuses."""
 
 from __future__ import annotations
 
@@ -18,27 +18,26 @@ CLASSES = [
     and issubclass(cls, KvnodeError)
     and cls not in (KvnodeError, InvalidRequest, errors.DamagedRow)
 ]
-"""(A damaged row is told as `Corrupt`: it is none of the node that hears of it.)"""
+"""The errors that round-trip unchanged. `DamagedRow` is local to a node and is sent as `Corrupt`."""
 
 
-class Failed(grpc.RpcError):
-    """A failed call with a rich status."""
+class FailedRpc(grpc.RpcError):
+    """A failed RPC with the given trailing metadata."""
 
     def __init__(self, metadata: Any) -> None:
         self._metadata = metadata
 
     def trailing_metadata(self) -> Any:
-        """What came with it."""
         return self._metadata
 
 
-def failed(error: KvnodeError) -> Failed:
-    """The call that answered with the error."""
-    return Failed(((grpc_status.DETAILS_KEY, grpc_status.to_status(error).SerializeToString()),))
+def failed(error: KvnodeError) -> FailedRpc:
+    """Return a failed RPC that carries `error`."""
+    return FailedRpc(((grpc_status.DETAILS_KEY, grpc_status.to_status(error).SerializeToString()),))
 
 
 def details(error: KvnodeError) -> dict[str, Any]:
-    """The status' details by their types."""
+    """Return the details of the error's status, keyed by message type."""
     found: dict[str, Any] = {}
     for packed in grpc_status.to_status(error).details:
         for kind in (error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, error_details_pb2.BadRequest):
@@ -49,8 +48,8 @@ def details(error: KvnodeError) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-def test_error_sent_comes_back_as_itself(cls: type[KvnodeError]) -> None:
-    """A forwarding node passes on what the other one said: class, text, facts."""
+def test_error_round_trips_through_a_status(cls: type[KvnodeError]) -> None:
+    """A forwarding node passes on the class, message and metadata of the original error."""
     error = cls("what happened", shard=3, revision=7)
     back = grpc_status.from_rpc_error(failed(error))
     assert back is not None
@@ -63,8 +62,7 @@ def test_error_sent_comes_back_as_itself(cls: type[KvnodeError]) -> None:
 
 
 @pytest.mark.parametrize("cls", CLASSES)
-def test_error_as_status_carries_reason_and_retry(cls: type[KvnodeError]) -> None:
-    """What programs read."""
+def test_status_carries_reason_and_retry_delay(cls: type[KvnodeError]) -> None:
     found = details(cls("x"))
     assert (found["ErrorInfo"].reason, found["ErrorInfo"].domain) == (cls.reason, errors.DOMAIN)
     assert ("RetryInfo" in found) == (cls.retry_after_ms is not None)
@@ -72,13 +70,11 @@ def test_error_as_status_carries_reason_and_retry(cls: type[KvnodeError]) -> Non
         assert found["RetryInfo"].retry_delay.ToMilliseconds() == cls.retry_after_ms
 
 
-def test_reasons_of_all_errors_are_different() -> None:
-    """A reason names one class."""
+def test_error_reasons_are_unique() -> None:
     assert len(dict.fromkeys(cls.reason for cls in CLASSES)) == len(CLASSES)
 
 
-def test_invalid_request_names_its_field_both_ways() -> None:
-    """BadRequest for clients; the same field and text behind a forward."""
+def test_invalid_request_keeps_its_field_in_status_and_round_trip() -> None:
     error = InvalidRequest("limit", "too large")
     violation = details(error)["BadRequest"].field_violations[0]
     assert (violation.field, violation.description) == ("limit", "too large")
@@ -87,28 +83,27 @@ def test_invalid_request_names_its_field_both_ways() -> None:
     assert (back.field, back.description, back.message) == ("limit", "too large", "limit: too large")
 
 
-def test_failure_of_the_transport_is_no_error_of_ours() -> None:
-    """No details, or somebody else's: the transport's own."""
-    assert grpc_status.from_rpc_error(Failed(None)) is None
-    assert grpc_status.from_rpc_error(Failed((("other", b""),))) is None
+def test_status_without_kvnode_details_is_not_converted() -> None:
+    assert grpc_status.from_rpc_error(FailedRpc(None)) is None
+    assert grpc_status.from_rpc_error(FailedRpc((("other", b""),))) is None
     foreign = grpc_status.status_pb2.Status(code=5)
     grpc_status._pack(foreign, error_details_pb2.ErrorInfo(reason="NO_LEADER", domain="elsewhere"))
     assert (
-        grpc_status.from_rpc_error(Failed(((grpc_status.DETAILS_KEY, foreign.SerializeToString()),))) is None
+        grpc_status.from_rpc_error(FailedRpc(((grpc_status.DETAILS_KEY, foreign.SerializeToString()),)))
+        is None
     )
 
 
-def test_reason_of_a_later_release_is_kept_as_unknown() -> None:
-    """Not definite: nothing is known about it."""
+def test_unknown_reason_becomes_an_indefinite_error() -> None:
+    """A later release may add reasons whose effect this release cannot know."""
     later = grpc_status.status_pb2.Status(code=14, message="new")
     grpc_status._pack(later, error_details_pb2.ErrorInfo(reason="BRAND_NEW", domain=errors.DOMAIN))
-    back = grpc_status.from_rpc_error(Failed(((grpc_status.DETAILS_KEY, later.SerializeToString()),)))
+    back = grpc_status.from_rpc_error(FailedRpc(((grpc_status.DETAILS_KEY, later.SerializeToString()),)))
     assert type(back) is KvnodeError
     assert not back.definite
 
 
-def test_operation_error_of_a_batch_has_the_same_facts() -> None:
-    """As a failed call of its own."""
+def test_batch_operation_error_has_the_same_fields_as_a_status() -> None:
     error = grpc_status.to_operation_error(CompareFailed("no", revision=4))
     assert (error.code, error.reason, error.message, dict(error.metadata)) == (
         9,
@@ -120,8 +115,7 @@ def test_operation_error_of_a_batch_has_the_same_facts() -> None:
     assert grpc_status.to_operation_error(NotLeader("x")).retry_after_ms == 0
 
 
-async def test_call_aborted_ends_with_code_text_and_details() -> None:
-    """What the servicers do with an error."""
+async def test_abort_sends_code_message_and_details() -> None:
     seen: list[Any] = []
 
     class Context:
@@ -131,6 +125,6 @@ async def test_call_aborted_ends_with_code_text_and_details() -> None:
     context: Any = Context()
     await grpc_status.abort(context, NotLeader("elsewhere", leader="h:1"))
     assert seen[:2] == [grpc.StatusCode.FAILED_PRECONDITION, "elsewhere"]
-    back = grpc_status.from_rpc_error(Failed(seen[2]))
+    back = grpc_status.from_rpc_error(FailedRpc(seen[2]))
     assert isinstance(back, NotLeader)
     assert back.metadata == {"leader": "h:1"}

@@ -1,4 +1,4 @@
-"""`/metrics` over real sockets: what is answered, what is refused, and what happens when the node's loop does not answer."""
+"""Tests of the `/metrics` HTTP server over real sockets, including limits and a stalled event loop."""
 
 from __future__ import annotations
 
@@ -24,29 +24,27 @@ def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "LOOP_WAIT_MAX", 60.0)
 
 
-class Loop:
-    """A node's event loop that runs what it is told to only when the test says so, or at once."""
+class FakeLoop:
+    """A fake event loop that runs callbacks immediately if `responsive` is set, and otherwise on `run()`."""
 
-    def __init__(self, *, answers: bool) -> None:
-        self.answers = answers
+    def __init__(self, *, responsive: bool) -> None:
+        self.responsive = responsive
         self.waiting: list[Callable[[], None]] = []
 
     def call_soon_threadsafe(self, callback: Callable[..., None], *args: Any) -> None:
-        """As an event loop has it."""
         self.waiting.append(lambda: callback(*args))
-        if self.answers:
+        if self.responsive:
             self.run()
 
     def run(self) -> None:
-        """Runs what waits."""
         waiting = self.waiting
         self.waiting = []
         for callback in waiting:
             callback()
 
 
-class Values:
-    """What stands for a node's metrics."""
+class FakeMetrics:
+    """A fake metrics source that counts its reads and can raise an error."""
 
     def __init__(self) -> None:
         self.node_name = "n<1>"
@@ -54,17 +52,16 @@ class Values:
         self.reads = 0
 
     def read(self) -> list[Sample]:
-        """Counts how often."""
         self.reads += 1
         if self.error is not None:
             raise self.error
         return [Sample(families.CALLS, (), 41.0 + self.reads), Sample(families.PEER_PHI, ("n2",), 0.5)]
 
 
-class Served:
-    """A server, and its parts."""
+class Endpoint:
+    """A metrics server together with its fake source and event loop."""
 
-    def __init__(self, values: Values, loop: Loop, listen: str = "127.0.0.1:0") -> None:
+    def __init__(self, values: FakeMetrics, loop: FakeLoop, listen: str = "127.0.0.1:0") -> None:
         metrics: Any = values
         node_loop: Any = loop
         self.values = values
@@ -72,8 +69,8 @@ class Served:
         self.server = MetricsServer(listen, metrics, node_loop)
         self.address = ""
 
-    async def ask(self, request: bytes = METRICS) -> bytes:
-        """The whole answer."""
+    async def send(self, request: bytes = METRICS) -> bytes:
+        """Send `request` and return the whole response, or b"" if the connection is reset."""
         host, _, port = self.address.rpartition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         try:
@@ -86,68 +83,67 @@ class Served:
 
 
 @asynccontextmanager
-async def served(*, answers: bool = True) -> AsyncIterator[Served]:
-    """One on a port of its own."""
-    made = Served(Values(), Loop(answers=answers))
-    made.address = made.server.start()
+async def running_endpoint(*, responsive: bool = True) -> AsyncIterator[Endpoint]:
+    """Run a metrics server on a free port."""
+    endpoint = Endpoint(FakeMetrics(), FakeLoop(responsive=responsive))
+    endpoint.address = endpoint.server.start()
     try:
-        yield made
+        yield endpoint
     finally:
-        await made.server.stop()
+        await endpoint.server.stop()
 
 
-def split(answer: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Status, headers by lower-case names, body."""
-    head, _, body = answer.partition(b"\r\n\r\n")
+def split_response(response: bytes) -> tuple[int, dict[str, str], bytes]:
+    """Split a response into its status, its headers with lower-case names, and its body."""
+    head, _, body = response.partition(b"\r\n\r\n")
     lines = head.decode().split("\r\n")
     headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
     assert int(headers["content-length"]) == len(body)
     return int(lines[0].split()[1]), headers, body
 
 
-async def test_metrics_asked_for_come_as_prometheus_text() -> None:
-    """Without a wish, in Prometheus's own format; each scrape reads anew, and the process's own figures are there."""
-    async with served() as one:
-        status, headers, body = split(await one.ask())
+async def test_scrape_returns_prometheus_text_by_default() -> None:
+    """Each scrape reads fresh values and includes the process metrics."""
+    async with running_endpoint() as endpoint:
+        status, headers, body = split_response(await endpoint.send())
         assert status == 200
         assert headers["content-type"].startswith("text/plain; version=0.0.4")
         assert b"kvnode_grpc_calls_total 42.0\n" in body
         assert b'kvnode_peer_phi{peer="n2"} 0.5\n' in body
         assert b"process_resident_memory_bytes" in body
-        assert b"kvnode_grpc_calls_total 43.0\n" in split(await one.ask())[2]
+        assert b"kvnode_grpc_calls_total 43.0\n" in split_response(await endpoint.send())[2]
 
 
-async def test_metrics_asked_for_as_openmetrics_and_compressed_come_so() -> None:
-    """What Prometheus asks for by its Accept headers."""
-    async with served() as one:
+async def test_scrape_honours_openmetrics_and_gzip_accept_headers() -> None:
+    async with running_endpoint() as endpoint:
         request = b"GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
-        status, headers, body = split(await one.ask(request))
+        status, headers, body = split_response(await endpoint.send(request))
         assert status == 200
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
         assert headers["content-encoding"] == "gzip"
         assert gzip.decompress(body).endswith(b"# EOF\n")
 
 
-async def test_metrics_asked_for_by_head_come_without_their_body() -> None:
-    """As load balancers ask; the headers are those of GET."""
-    async with served() as one:
-        head, _, body = (await one.ask(METRICS.replace(b"GET", b"HEAD"))).partition(b"\r\n\r\n")
+async def test_head_request_returns_headers_without_body() -> None:
+    async with running_endpoint() as endpoint:
+        head, _, body = (await endpoint.send(METRICS.replace(b"GET", b"HEAD"))).partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 200 ")
         assert b"Content-Length: 0" not in head
         assert body == b""
 
 
-async def test_metrics_asked_for_by_name_come_alone() -> None:
-    """`name[]`, as Prometheus's library has it."""
-    async with served() as one:
-        _, _, body = split(await one.ask(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\n\r\n"))
+async def test_name_parameter_filters_metrics() -> None:
+    async with running_endpoint() as endpoint:
+        _, _, body = split_response(
+            await endpoint.send(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\n\r\n")
+        )
         assert [line for line in body.splitlines() if not line.startswith(b"#")] == [
             b'kvnode_peer_phi{peer="n2"} 0.5'
         ]
 
 
 @pytest.mark.parametrize(
-    ("request_", "status", "word"),
+    ("request_", "status", "fragment"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", 200, b'kvnode n&lt;1&gt;</h1><p><a href="/metrics">'),
         (b"GET /other HTTP/1.1\r\n\r\n", 404, b"there is /metrics"),
@@ -158,115 +154,109 @@ async def test_metrics_asked_for_by_name_come_alone() -> None:
         (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"not an HTTP request"),
     ],
 )
-async def test_request_of_another_kind_is_answered_without_reading_the_node(
-    request_: bytes, status: int, word: bytes
-) -> None:
-    """Only GET of /metrics reads anything."""
-    async with served() as one:
-        answer = split(await one.ask(request_))
-        assert answer[0] == status
-        assert word in answer[2]
-        assert one.values.reads == 0
+async def test_other_requests_do_not_read_metrics(request_: bytes, status: int, fragment: bytes) -> None:
+    async with running_endpoint() as endpoint:
+        response = split_response(await endpoint.send(request_))
+        assert response[0] == status
+        assert fragment in response[2]
+        assert endpoint.values.reads == 0
 
 
-async def test_event_loop_that_does_not_answer_is_503(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The scrape says so after a while; what the loop answers later goes nowhere, and the next scrape is served again."""
+async def test_stalled_event_loop_returns_503(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The abandoned scrape reads nothing when the loop resumes, and the next scrape succeeds."""
     monkeypatch.setattr(server, "LOOP_WAIT_MAX", 0.01)
-    async with served(answers=False) as one:
-        status, _, body = split(await one.ask())
+    async with running_endpoint(responsive=False) as endpoint:
+        status, _, body = split_response(await endpoint.send())
         assert status == 503
         assert b"event loop has not answered" in body
-        one.loop.run()
-        assert one.values.reads == 0
+        endpoint.loop.run()
+        assert endpoint.values.reads == 0
         monkeypatch.setattr(server, "LOOP_WAIT_MAX", 10.0)
-        one.loop.answers = True
-        assert split(await one.ask())[0] == 200
+        endpoint.loop.responsive = True
+        assert split_response(await endpoint.send())[0] == 200
 
 
-async def test_reading_that_fails_is_500_with_the_error() -> None:
-    """A defect of a reader is seen by whoever scrapes, and ends nothing."""
-    async with served() as one:
-        one.values.error = KeyError("shard")
-        status, _, body = split(await one.ask())
+async def test_collector_error_returns_500_and_server_keeps_running() -> None:
+    async with running_endpoint() as endpoint:
+        endpoint.values.error = KeyError("shard")
+        status, _, body = split_response(await endpoint.send())
         assert status == 500
         assert b"KeyError('shard')" in body
-        one.values.error = None
-        assert split(await one.ask())[0] == 200
+        endpoint.values.error = None
+        assert split_response(await endpoint.send())[0] == 200
 
 
-async def test_scrapes_beyond_a_few_at_once_are_503() -> None:
-    """The first ones wait for the node and get their values; those beyond are refused at once."""
-    async with served(answers=False) as one:
-        first = [asyncio.ensure_future(one.ask()) for _ in range(SCRAPES_MAX)]
-        while len(one.loop.waiting) < SCRAPES_MAX:
+async def test_scrapes_over_the_concurrency_limit_return_503() -> None:
+    async with running_endpoint(responsive=False) as endpoint:
+        first = [asyncio.ensure_future(endpoint.send()) for _ in range(SCRAPES_MAX)]
+        while len(endpoint.loop.waiting) < SCRAPES_MAX:
             await asyncio.sleep(0)
-        refused = await asyncio.gather(*(one.ask() for _ in range(20)))
-        assert {split(answer)[0] for answer in refused} == {503}
-        assert b"scrapes are in progress" in split(refused[0])[2]
-        one.loop.run()
-        assert {split(answer)[0] for answer in await asyncio.gather(*first)} == {200}
-        assert one.values.reads == SCRAPES_MAX
-        one.loop.answers = True
-        assert [split(await one.ask())[0] for _ in range(SCRAPES_MAX + 1)] == [200] * (SCRAPES_MAX + 1)
+        refused = await asyncio.gather(*(endpoint.send() for _ in range(20)))
+        assert {split_response(response)[0] for response in refused} == {503}
+        assert b"scrapes are in progress" in split_response(refused[0])[2]
+        endpoint.loop.run()
+        assert {split_response(response)[0] for response in await asyncio.gather(*first)} == {200}
+        assert endpoint.values.reads == SCRAPES_MAX
+        endpoint.loop.responsive = True
+        assert [split_response(await endpoint.send())[0] for _ in range(SCRAPES_MAX + 1)] == [200] * (
+            SCRAPES_MAX + 1
+        )
 
 
-async def test_connections_beyond_the_bound_are_closed_and_others_served(
+async def test_connections_over_the_limit_are_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Whoever opens many and says nothing keeps no memory beyond the bound; when they go, there is room again."""
+    """Idle clients cannot exhaust memory, and their slots are reused after they disconnect."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
-    async with served() as one:
-        host, _, port = one.address.rpartition(":")
+    async with running_endpoint() as endpoint:
+        host, _, port = endpoint.address.rpartition(":")
         idle = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
-        assert await one.ask() == b""
+        assert await endpoint.send() == b""
         for _, writer in idle:
             writer.write(b"GET / HTTP/1.1\r\n\r\n")
         for reader, writer in idle:
-            assert split(await reader.read())[0] == 200
+            assert split_response(await reader.read())[0] == 200
             writer.close()
-        answer = b""
-        while not answer:  # (Its own thread counts them off.)
-            answer = await one.ask()
-        assert split(answer)[0] == 200
+        response = b""
+        while not response:  # The server thread frees the slots asynchronously.
+            response = await endpoint.send()
+        assert split_response(response)[0] == 200
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /met", b"x" * 100_000])
-async def test_request_that_never_ends_is_closed_in_time(
+async def test_incomplete_or_oversized_request_is_closed_without_response(
     sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Too slow, or too long: closed without an answer."""
     monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 0.05)
-    async with served() as one:
-        assert await one.ask(sent) == b""
-        assert one.values.reads == 0
+    async with running_endpoint() as endpoint:
+        assert await endpoint.send(sent) == b""
+        assert endpoint.values.reads == 0
 
 
-async def test_address_that_is_taken_is_an_error_that_says_what_to_do() -> None:
-    """As with the port for gRPC: the node does not start."""
-    async with served() as one:
-        second = Served(Values(), Loop(answers=True), one.address)
-        said = r"cannot listen on 127\.0\.0\.1:\d+: the address is already in use.*change metrics\.listen"
-        with pytest.raises(OSError, match=said):
+async def test_address_in_use_raises_actionable_error() -> None:
+    async with running_endpoint() as endpoint:
+        second = Endpoint(FakeMetrics(), FakeLoop(responsive=True), endpoint.address)
+        expected = r"cannot listen on 127\.0\.0\.1:\d+: the address is already in use.*change metrics\.listen"
+        with pytest.raises(OSError, match=expected):
             second.server.start()
         await second.server.stop()
 
 
-async def test_server_that_stopped_listens_no_more() -> None:
-    """Its thread has ended, also with scrapes under way; another stop changes nothing."""
-    made = Served(Values(), Loop(answers=False))
-    made.address = made.server.start()
-    under_way = asyncio.ensure_future(made.ask())
-    while not made.loop.waiting:
+async def test_stop_closes_listener_and_scrapes_in_flight() -> None:
+    """A second `stop()` is a no-op."""
+    endpoint = Endpoint(FakeMetrics(), FakeLoop(responsive=False))
+    endpoint.address = endpoint.server.start()
+    in_flight = asyncio.ensure_future(endpoint.send())
+    while not endpoint.loop.waiting:
         await asyncio.sleep(0)
-    await made.server.stop()
-    assert await under_way == b""
+    await endpoint.server.stop()
+    assert await in_flight == b""
     with pytest.raises(ConnectionRefusedError):
-        await made.ask()
-    await made.server.stop()
+        await endpoint.send()
+    await endpoint.server.stop()
 
 
-def test_request_head_with_a_query_is_taken_apart() -> None:
-    """Path, query, and headers by lower-case names."""
+def test_parse_splits_path_query_and_headers() -> None:
     request = parse(b"GET /metrics?a=b%20c HTTP/1.1\r\nACCEPT:  x, y \r\nHost: h:1\r\n\r\n")
     assert request is not None
     assert (request.path, request.query) == ("/metrics", "a=b%20c")

@@ -1,4 +1,4 @@
-"""The peer protocols over real connections on loopback, for every pair of what carries a caller and what carries its peer."""
+"""Tests of `GrpcTransport` over loopback, for every pair of client and server gRPC implementations."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ PAIRS = list(itertools.product(TRANSPORTS, SERVERS))
 class Peer(
     fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationServicer, kv_pb2_grpc.KVServicer
 ):
-    """Answers, refuses, or says nothing, as told."""
+    """A scripted peer that responds, returns an error, or stays silent."""
 
     def __init__(self) -> None:
         self.is_silent = False
-        self.asked: asyncio.Event = asyncio.Event()
+        self.called: asyncio.Event = asyncio.Event()
         self.metadata: dict[str, Any] = {}
 
     async def Probe(self, request: fd.ProbeRequest, context: Any) -> fd.ProbeResponse:
-        self.asked.set()
+        self.called.set()
         if self.is_silent:
             await asyncio.Event().wait()
         if not request.target:
@@ -51,7 +51,7 @@ class Peer(
         self, requests: AsyncIterator[fd.HeartbeatRequest], context: Any
     ) -> AsyncIterator[fd.HeartbeatResponse]:
         async for request in requests:
-            self.asked.set()
+            self.called.set()
             if request.address:
                 await abort(context, NotLeader("not me", leader="n3"))
             if not self.is_silent:
@@ -77,17 +77,17 @@ class Peer(
             yield kv_pb2.WatchResponse(watch=request.watch)
 
 
-class World:
-    """One peer, and a transport to it."""
+class PeerServer:
+    """A peer's gRPC server and a factory for transports that connect to it."""
 
-    def __init__(self, carrier: str, server: str) -> None:
+    def __init__(self, client: str, server: str) -> None:
         self.peer = Peer()
         self._server = server
         self._port = 0
-        self._carrier = carrier
+        self._client = client
 
     async def start(self) -> None:
-        """The peer listens, on the same port as before."""
+        """Start the server. A restart reuses the previous port."""
         self.server = SERVERS[self._server](options=(("grpc.so_reuseport", 0),))
         fd_grpc.add_FailureDetectionServicer_to_server(self.peer, self.server)
         replication_pb2_grpc.add_ReplicationServicer_to_server(self.peer, self.server)
@@ -96,32 +96,31 @@ class World:
         await self.server.start()
 
     def connect(self) -> GrpcTransport:
-        """Another node's transport."""
-        return GrpcTransport({"n2": f"127.0.0.1:{self._port}"}, self._carrier, asyncio.get_running_loop())
+        """Return a new transport that knows this peer as n2."""
+        return GrpcTransport({"n2": f"127.0.0.1:{self._port}"}, self._client, asyncio.get_running_loop())
 
 
 @asynccontextmanager
-async def world(pair: tuple[str, str]) -> AsyncIterator[tuple[World, GrpcTransport]]:
-    """A peer that runs, and a transport to it."""
-    made = World(*pair)
-    await made.start()
-    transport = made.connect()
+async def running_peer(pair: tuple[str, str]) -> AsyncIterator[tuple[PeerServer, GrpcTransport]]:
+    """Start a peer and yield it with a transport connected to it."""
+    remote = PeerServer(*pair)
+    await remote.start()
+    transport = remote.connect()
     try:
-        yield made, transport
+        yield remote, transport
     finally:
         await transport.close()
-        await made.server.stop(None)
+        await remote.server.stop(None)
 
 
 @pytest.fixture(params=PAIRS, ids=["-to-".join(pair) for pair in PAIRS])
 def pair(request: pytest.FixtureRequest) -> Any:
-    """What carries the caller, and its peer."""
+    """Return the names of the client's and the server's gRPC implementation."""
     return request.param
 
 
-async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str, str]) -> None:
-    """A call, a stream with its order, a snapshot in parts, and a client's request with its metadata."""
-    async with world(pair) as (it, transport):
+async def test_unary_stream_snapshot_and_forward_calls_reach_the_peer(pair: tuple[str, str]) -> None:
+    async with running_peer(pair) as (remote, transport):
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
         rounds = await asyncio.gather(
             *(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50))
@@ -132,12 +131,12 @@ async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str,
         )
         assert (await transport.install_snapshot("n2", parts, 5)).success
         assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
-        assert it.peer.metadata[HOPS] == "1"
+        assert remote.peer.metadata[HOPS] == "1"
 
 
-async def test_calls_that_wait_on_the_peer_hold_up_no_other_call() -> None:
-    """More calls wait than one connection has streams (invariant 21)."""
-    async with world(("kvwire", "kvwire")) as (_, transport):
+async def test_blocked_calls_do_not_delay_other_calls() -> None:
+    """More calls are blocked than one connection has streams (invariant 21)."""
+    async with running_peer(("kvwire", "kvwire")) as (_, transport):
         read = kv_pb2.GetRequest(key=b"k")
         await transport.forward("n2", read, 20, hops=1)
         slow = kv_pb2.GetRequest(turn=kv_pb2.Turn(wait=True))
@@ -151,39 +150,37 @@ async def test_calls_that_wait_on_the_peer_hold_up_no_other_call() -> None:
             await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_peer_that_refuses_is_told_from_one_that_is_not_there(pair: tuple[str, str]) -> None:
-    """Its own error arrives as itself, with what it says."""
-    async with world(pair) as (_, transport):
+async def test_peer_error_is_raised_with_its_type_and_metadata(pair: tuple[str, str]) -> None:
+    async with running_peer(pair) as (_, transport):
         for request in (fd.ProbeRequest(), fd.HeartbeatRequest(address="refused")):
             with pytest.raises(NotLeader) as caught:
                 await transport.call("n2", request, 60)
             assert caught.value.metadata["leader"] == "n3"
 
 
-async def test_peer_that_does_not_listen_has_refused(pair: tuple[str, str]) -> None:
-    """Nobody on the port: calls and streams know at once that the process is not there, and that nothing was lost."""
-    async with world(pair) as (it, transport):
-        await it.server.stop(None)
+async def test_closed_port_is_reported_as_refused(pair: tuple[str, str]) -> None:
+    """The caller then knows that the request was never delivered."""
+    async with running_peer(pair) as (remote, transport):
+        await remote.server.stop(None)
         for request in (fd.ProbeRequest(target="n3"), fd.HeartbeatRequest(round=1)):
             with pytest.raises(PeerUnreachable) as caught:
                 await transport.call("n2", request, 5)
             assert (caught.value.refused, caught.value.lost) == (True, False)
 
 
-async def test_peer_that_dies_is_lost_and_found_when_it_is_back(pair: tuple[str, str]) -> None:
-    """A stream that was open and ends without its answer was lost; once the peer listens again, it is reached again."""
-    async with world(pair) as (it, transport):
+async def test_call_is_lost_when_peer_dies_and_transport_reconnects(pair: tuple[str, str]) -> None:
+    async with running_peer(pair) as (remote, transport):
         await transport.call("n2", fd.HeartbeatRequest(round=1), 60)
-        it.peer.is_silent = True
-        it.peer.asked.clear()
+        remote.peer.is_silent = True
+        remote.peer.called.clear()
         unanswered = asyncio.ensure_future(transport.call("n2", fd.HeartbeatRequest(round=2), 60))
-        await it.peer.asked.wait()
-        await it.server.stop(None)
+        await remote.peer.called.wait()
+        await remote.server.stop(None)
         with pytest.raises(PeerUnreachable) as caught:
             await unanswered
         assert (caught.value.refused, caught.value.lost) == (False, True)
-        it.peer.is_silent = False
-        await it.start()
+        remote.peer.is_silent = False
+        await remote.start()
         async with asyncio.timeout(60):
             while True:
                 try:
@@ -193,73 +190,71 @@ async def test_peer_that_dies_is_lost_and_found_when_it_is_back(pair: tuple[str,
                     await asyncio.sleep(0.01)
 
 
-async def test_peer_behind_a_slow_network_is_reached(pair: tuple[str, str]) -> None:
-    """A quarter of a second there and back, as around the world, or on a machine that has much to do."""
-    made = World(*pair)
-    await made.start()
-    port = made._port
-    made._port = 0
+async def test_peer_is_reached_over_a_slow_network(pair: tuple[str, str]) -> None:
+    """A proxy adds a round-trip time of 250 ms."""
+    remote = PeerServer(*pair)
+    await remote.start()
+    port = remote._port
+    remote._port = 0
     loop = asyncio.get_running_loop()
 
-    async def carry(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def relay(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         while data := await source.read(65_536):
             loop.call_later(0.125, target.write, data)
         loop.call_later(0.125, target.close)
 
     async def connect(near: asyncio.StreamReader, answers: asyncio.StreamWriter) -> None:
         far, requests = await asyncio.open_connection("127.0.0.1", port)
-        await asyncio.gather(carry(near, requests), carry(far, answers))
+        await asyncio.gather(relay(near, requests), relay(far, answers))
 
-    async with await asyncio.start_server(connect, "127.0.0.1", 0) as way:
-        made._port = way.sockets[0].getsockname()[1]
-        transport = made.connect()
+    async with await asyncio.start_server(connect, "127.0.0.1", 0) as proxy:
+        remote._port = proxy.sockets[0].getsockname()[1]
+        transport = remote.connect()
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).alive
         await transport.close()
-        await made.server.stop(None)
+        await remote.server.stop(None)
 
 
-async def test_peer_that_says_nothing_takes_its_connection_with_it(pair: tuple[str, str]) -> None:
-    """A stream without an answer in time gives the connection up: calls under way on it end as lost, the next call has
-    another connection."""
-    async with world(pair) as (it, transport):
-        it.peer.is_silent = True
-        under_way = asyncio.ensure_future(transport.call("n2", fd.ProbeRequest(target="n3"), 30))
-        await it.peer.asked.wait()
+async def test_stream_timeout_closes_the_connection(pair: tuple[str, str]) -> None:
+    """Other calls in flight fail as lost, and the next call opens a new connection."""
+    async with running_peer(pair) as (remote, transport):
+        remote.peer.is_silent = True
+        in_flight = asyncio.ensure_future(transport.call("n2", fd.ProbeRequest(target="n3"), 30))
+        await remote.peer.called.wait()
         with pytest.raises(PeerUnreachable) as caught:
             await transport.call("n2", fd.HeartbeatRequest(round=1), 0.1)
         assert not caught.value.refused
         with pytest.raises(PeerUnreachable) as caught:
-            await under_way
+            await in_flight
         assert (caught.value.refused, caught.value.lost) == (False, True)
-        it.peer.is_silent = False
+        remote.peer.is_silent = False
         assert (await transport.call("n2", fd.HeartbeatRequest(round=2), 60)).round == 2
 
 
-async def test_call_cancelled_by_its_caller_is_cancelled_and_harms_nobody(pair: tuple[str, str]) -> None:
-    """Who no longer waits sees its own cancellation, no error; the connection goes on."""
-    async with world(pair) as (it, transport):
-        it.peer.is_silent = True
+async def test_cancelled_call_leaves_the_connection_usable(pair: tuple[str, str]) -> None:
+    async with running_peer(pair) as (remote, transport):
+        remote.peer.is_silent = True
         victim = asyncio.ensure_future(transport.call("n2", fd.ProbeRequest(target="n3"), 30))
-        await it.peer.asked.wait()
+        await remote.peer.called.wait()
         victim.cancel()
         with pytest.raises(asyncio.CancelledError):
             await victim
-        it.peer.is_silent = False
+        remote.peer.is_silent = False
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).alive
 
 
-async def test_call_that_takes_too_long_is_unreachable_and_not_refused(pair: tuple[str, str]) -> None:
-    """The deadline says nothing about whether the peer is there."""
-    async with world(pair) as (it, transport):
-        it.peer.is_silent = True
+async def test_timed_out_call_is_neither_refused_nor_lost(pair: tuple[str, str]) -> None:
+    """An expired deadline does not show whether the peer is running."""
+    async with running_peer(pair) as (remote, transport):
+        remote.peer.is_silent = True
         with pytest.raises(PeerUnreachable, match="DEADLINE_EXCEEDED") as caught:
             await transport.call("n2", fd.ProbeRequest(target="n3"), 0.05)
         assert (caught.value.refused, caught.value.lost) == (False, False)
 
 
-async def test_member_that_is_not_configured_is_unreachable(pair: tuple[str, str]) -> None:
-    """Gossip may name nodes that this one has no address of."""
-    async with world(pair) as (_, transport):
+async def test_peer_without_an_address_is_unreachable(pair: tuple[str, str]) -> None:
+    """Gossip may name nodes whose address this node does not know."""
+    async with running_peer(pair) as (_, transport):
         for request in (fd.ProbeRequest(), fd.HeartbeatRequest()):
             with pytest.raises(PeerUnreachable, match="n9"):
                 await transport.call("n9", request, 1)
@@ -267,23 +262,23 @@ async def test_member_that_is_not_configured_is_unreachable(pair: tuple[str, str
             transport.watch("n9", lambda response: None, lambda error: None)
 
 
-async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[str, str]) -> None:
-    """Its outcome is told to an operator, so it does not repeat why the last attempt to connect failed."""
-    async with world(pair) as (it, transport):
-        await it.server.stop(None)
+async def test_introduce_reconnects_to_a_restarted_peer_immediately(pair: tuple[str, str]) -> None:
+    """An operator sees the result, so it must not be the cached error of an earlier connection attempt."""
+    async with running_peer(pair) as (remote, transport):
+        await remote.server.stop(None)
         with pytest.raises(PeerUnreachable, match="UNAVAILABLE"):
             await transport.call("n2", members_pb2.IntroduceRequest(), 60)
-        await it.start()
-        with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # (This peer's own word.)
+        await remote.start()
+        with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # This status comes from the peer.
             await transport.call("n2", members_pb2.IntroduceRequest(), 60)
 
 
 @pytest.mark.parametrize("ended_by", ["caller", "peer"])
-async def test_watch_carries_responses_in_order_and_reports_its_end(
+async def test_watch_delivers_responses_in_order_and_reports_its_end(
     pair: tuple[str, str], ended_by: str
 ) -> None:
-    """A node relays a watch of a shard that it does not hold over such a stream."""
-    async with world(pair) as (it, transport):
+    """A node uses such a stream to proxy a watch on a shard that it does not host."""
+    async with running_peer(pair) as (remote, transport):
         received: asyncio.Queue[Any] = asyncio.Queue()
         stream: Any = transport.watch("n2", received.put_nowait, received.put_nowait)
         for number in (1, 2, 3):
@@ -292,7 +287,7 @@ async def test_watch_carries_responses_in_order_and_reports_its_end(
         if ended_by == "caller":
             stream.cancel()
         else:
-            await it.server.stop(None)
+            await remote.server.stop(None)
         await stream.ended()
         assert isinstance(received.get_nowait(), KvError)
         assert received.empty()

@@ -1,4 +1,7 @@
-"""Validation of peers' requests: what fuzzing found to halt nodes, each distilled, is refused with the field's name."""
+"""Tests of peer message validation.
+
+The malformed cases are minimized from inputs that halted nodes in fuzzing.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,8 @@ KEY, FOREIGN = (next(key for n in range(99) if MAP.shard_of(key := b"%d" % n) ==
 U64 = 2**64 - 1
 
 
-def checks() -> PeerValidator:
-    """Of n1, which holds shard 0 alone."""
+def make_validator() -> PeerValidator:
+    """Return the validator of n1, which hosts only shard 0."""
     raft = follower(leader="n3")
     table = Table(0, MemoryStore())
     replica = Replica(
@@ -53,24 +56,24 @@ def checks() -> PeerValidator:
 
 
 def eventual(batch: dict[str, Any] | None = None, **write: Any) -> replication_pb2.ReplicateEventualRequest:
-    """A write of n2 to shard 0, with other fields."""
+    """Return a valid eventual write from n2 to shard 0, with the given fields replaced."""
     fields = {"node": "n2", "incarnation": 1, "sequence": 1, "key": KEY, "hlc": 5, **write}
-    one = {"shard": 0, "node": "n2", "incarnation": 1, **(batch or {})}
+    header = {"shard": 0, "node": "n2", "incarnation": 1, **(batch or {})}
     return replication_pb2.ReplicateEventualRequest(
-        batches=[{**one, "writes": [replication_pb2.EventualWrite(**fields)]}]
+        batches=[{**header, "writes": [replication_pb2.EventualWrite(**fields)]}]
     )
 
 
 def prepare(key: bytes = KEY, **fields: Any) -> two_phase_commit_pb2.PrepareRequest:
-    """A put of a key, with other fields."""
+    """Return a valid prepare request that puts `key`, with `fields` replaced."""
     part = two_phase_commit_pb2.TransactionPart(then=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key))])
     transaction = two_phase_commit_pb2.TransactionId(start=1, id=b"i" * 16)
     known = {"transaction": transaction, "participants": [0, 1], "anchor": 1, "part": part, **fields}
     return two_phase_commit_pb2.PrepareRequest(**known)
 
 
-def of(sender: str, request: Any) -> Any:
-    """The request in a peer's name."""
+def sent_by(sender: str, request: Any) -> Any:
+    """Set the sender in the request's header and return the request."""
     request.message.CopyFrom(message_pb2.Message(from_node=sender))
     return request
 
@@ -87,14 +90,14 @@ def introduction(**fields: Any) -> members_pb2.IntroduceRequest:
     return members_pb2.IntroduceRequest(map=valid | fields)
 
 
-REFUSED = {
+MALFORMED = {
     "map": [
         introduction(epoch=U64),
         introduction(members=[{"name": "n1"}] * 2),
         introduction(members=[{"name": "n2"}]),
         introduction(shards=[{}] * 2),
     ],
-    "message.from_node": [of("n" * 1000, members_pb2.IntroduceRequest())],
+    "message.from_node": [sent_by("n" * 1000, members_pb2.IntroduceRequest())],
     "moved.shard": [members_pb2.ChangeRequest(moved={"shard": 2, "replicas": {"voters": ["n1"]}})],
     "last_log_index": [election_pb2.RequestVoteRequest(term=3, last_log_index=U64)],
     "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 401), eventual(key=FOREIGN)],
@@ -117,37 +120,38 @@ REFUSED = {
         two_phase_commit_pb2.DecideRequest(request=kv_pb2.RequestId(session=b"s" * 600, sequence=1))
     ],
     "leads[0].term": [
-        of("n2", failure_detection_pb2.HeartbeatRequest(leads=[{"shard": 0, "term": term}]))
+        sent_by("n2", failure_detection_pb2.HeartbeatRequest(leads=[{"shard": 0, "term": term}]))
         for term in (3, U64)
     ],
-    "appends[0].term": [of("n2", replication_pb2.AppendRequest(appends=[append((3, 2))]))],
-    "appends[0].entries": [of("n3", replication_pb2.AppendRequest(appends=[append((1, 1), 3)]))],
-    "last_index": [of("n3", replication_pb2.InstallSnapshotRequest(term=3, last_index=U64, last_term=1))],
+    "appends[0].term": [sent_by("n2", replication_pb2.AppendRequest(appends=[append((3, 2))]))],
+    "appends[0].entries": [sent_by("n3", replication_pb2.AppendRequest(appends=[append((1, 1), 3)]))],
+    "last_index": [
+        sent_by("n3", replication_pb2.InstallSnapshotRequest(term=3, last_index=U64, last_term=1))
+    ],
 }
 
 
 @pytest.mark.parametrize(
-    ("field", "request_"), [(field, one) for field, ones in REFUSED.items() for one in ones]
+    ("field", "request_"), [(field, message) for field, messages in MALFORMED.items() for message in messages]
 )
-def test_peers_request_that_is_malformed_is_refused_with_its_field(field: str, request_: Any) -> None:
-    """None of these may reach a log, or the state of a replica."""
-    with pytest.raises(InvalidRequest) as refused:
-        checks().request(request_)
-    assert refused.value.field == field
+def test_malformed_peer_request_is_rejected_with_its_field(field: str, request_: Any) -> None:
+    """None of these requests may reach a log or change a replica's state."""
+    with pytest.raises(InvalidRequest) as error:
+        make_validator().request(request_)
+    assert error.value.field == field
 
 
 @pytest.mark.parametrize(
-    "one",
+    "message",
     [
         eventual(),
         prepare(),
         introduction(),
-        of("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)])),
+        sent_by("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)])),
     ],
 )
-def test_peers_request_that_is_well_formed_is_taken(one: Any) -> None:
-    """The same requests, as peers send them."""
-    checks().request(one)
+def test_well_formed_peer_request_is_accepted(message: Any) -> None:
+    make_validator().request(message)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +165,7 @@ def test_peers_request_that_is_well_formed_is_taken(one: Any) -> None:
         failure_detection_pb2.HeartbeatResponse(acks=[{"shard": 0, "term": U64}]),
     ],
 )
-def test_peers_answer_that_is_malformed_is_refused(answer: Any) -> None:
-    """An answer about a shard that was not asked for, or of a term out of reach."""
+def test_malformed_peer_response_is_rejected(answer: Any) -> None:
+    """The responses have an unknown shard, an out-of-range term or index, or an invalid map."""
     with pytest.raises(InvalidRequest):
-        checks().answer(answer)
+        make_validator().answer(answer)

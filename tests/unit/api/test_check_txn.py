@@ -1,4 +1,4 @@
-"""What is refused of a transaction, and of a request's name: rule by rule, with the field's path."""
+"""Tests of the validation of transactions and request ids."""
 
 from __future__ import annotations
 
@@ -24,41 +24,38 @@ STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
 LESS = kv_pb2.COMPARE_OPERATOR_LESS
-NAME = RequestId(session=bytes(16), sequence=2, acknowledged=1)
+REQUEST_ID = RequestId(session=bytes(16), sequence=2, acknowledged=1)
 LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
 LARGE_VALUE = bytes(limits.VALUE_SIZE_BYTES_MAX + 1)
 
 
 def put(**fields: Any) -> Operation:
-    """An operation of key "k", unless they say otherwise."""
+    """Return a put operation, by default of key "k"."""
     return Operation(put=Put(**({"key": b"k"} | fields)))
 
 
 def get(**fields: Any) -> Operation:
-    """An operation."""
     return Operation(get=Get(**({"key": b"k"} | fields)))
 
 
 def delete(**fields: Any) -> Operation:
-    """An operation."""
     return Operation(delete=Delete(**({"key": b"k"} | fields)))
 
 
 def ranged(**fields: Any) -> Operation:
-    """An operation of prefix "p", unless they say otherwise."""
+    """Return a range operation, by default of prefix "p"."""
     return Operation(range=Range(**({"prefix": b"p"} | fields)))
 
 
 def txn(*then: Operation, **fields: Any) -> Txn:
-    """A request."""
     return Txn(then=then, **fields)
 
 
 BAD: dict[str, tuple[Txn, str]] = {
     "empty": (Txn(), "then"),
-    "empty but for a name": (Txn(request=NAME), "then"),
+    "only a request id": (Txn(request=REQUEST_ID), "then"),
     "too many operations": (txn(*[get()] * (limits.TRANSACTION_OPERATIONS_MAX + 1)), "then"),
-    "too many in all": (
+    "too many operations in total": (
         txn(*[get()] * 43, otherwise=[get()] * 43, compare=[Compare(key=b"k", revision=0)] * 43),
         "then",
     ),
@@ -67,8 +64,8 @@ BAD: dict[str, tuple[Txn, str]] = {
         "then",
     ),
     # comparisons
-    "compare with nothing": (txn(compare=[Compare(key=b"k")]), "compare[0]"),
-    "second compare with nothing": (
+    "compare without a target": (txn(compare=[Compare(key=b"k")]), "compare[0]"),
+    "second compare without a target": (
         txn(compare=[Compare(key=b"k", exists=True), Compare(key=b"k")]),
         "compare[1]",
     ),
@@ -84,15 +81,15 @@ BAD: dict[str, tuple[Txn, str]] = {
         "compare[0].value",
     ),
     "unknown operator": (txn(compare=[Compare(key=b"k", revision=1, operator=99)]), "compare[0].operator"),  # type: ignore[arg-type]
-    "existence above": (
+    "exists with greater": (
         txn(compare=[Compare(key=b"k", exists=True, operator=GREATER)]),
         "compare[0].operator",
     ),
-    "existence below": (txn(compare=[Compare(key=b"k", exists=False, operator=LESS)]), "compare[0].operator"),
+    "exists with less": (txn(compare=[Compare(key=b"k", exists=False, operator=LESS)]), "compare[0].operator"),
     # operations
-    "operation of nothing": (txn(Operation()), "then[0]"),
-    "second operation of nothing": (txn(get(), Operation()), "then[1]"),
-    "operation of nothing else": (txn(get(), otherwise=[Operation()]), "else[0]"),
+    "empty operation": (txn(Operation()), "then[0]"),
+    "empty second operation": (txn(get(), Operation()), "then[1]"),
+    "empty operation in else": (txn(get(), otherwise=[Operation()]), "else[0]"),
     "put without a key": (txn(put(key=b"")), "then[0].put.key"),
     "get without a key": (txn(get(key=b"")), "then[0].get.key"),
     "delete without a key": (txn(otherwise=[delete(key=b"")]), "else[0].delete.key"),
@@ -111,7 +108,7 @@ BAD: dict[str, tuple[Txn, str]] = {
     "written twice": (txn(put(), get(), put()), "then[2]"),
     "written and deleted": (txn(otherwise=[put(), delete()]), "else[1]"),
     "written twice by text": (txn(put(key=b"", key_text="k"), delete()), "then[1]"),
-    # what the transaction decides
+    # options that cannot be set on an operation inside a transaction
     "consistency": (txn(get(consistency=EVENTUAL)), "then[0].get.consistency"),
     "consistency of a put": (txn(put(consistency=EVENTUAL)), "then[0].put.consistency"),
     "if_revision of a put": (txn(put(if_revision=0)), "then[0].put.if_revision"),
@@ -119,22 +116,21 @@ BAD: dict[str, tuple[Txn, str]] = {
     "acks": (txn(put(acks=1)), "then[0].put.acks"),
     "session of a put": (txn(put(session=b"s")), "then[0].put.session"),
     "session of a range": (txn(ranged(session=b"s")), "then[0].range.session"),
-    "name of a put": (txn(put(request=NAME)), "then[0].put.request"),
-    "name of a delete": (txn(otherwise=[delete(request=RequestId())]), "else[0].delete.request"),
+    "request id of a put": (txn(put(request=REQUEST_ID)), "then[0].put.request"),
+    "request id of a delete": (txn(otherwise=[delete(request=RequestId())]), "else[0].delete.request"),
     "staleness": (txn(get(max_staleness_ms=1)), "then[0].get.max_staleness_ms"),
     "start": (txn(ranged(start=b"p1")), "then[0].range.start"),
     "end": (txn(ranged(end=b"p2")), "then[0].range.end"),
     "page token": (txn(ranged(page_token=b"p2")), "then[0].range.page_token"),
     "shard": (txn(ranged(shard=0)), "then[0].range.shard"),
-    # the whole
-    "token of nonsense": (txn(get(), session=b"\xff\xff"), "session"),
-    "name without a session": (txn(put(), request=RequestId(sequence=1)), "request.session"),
+    # top-level fields
+    "malformed session token": (txn(get(), session=b"\xff\xff"), "session"),
+    "request id without a session": (txn(put(), request=RequestId(sequence=1)), "request.session"),
 }
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_transaction_at_the_door_is_refused_by_its_path(case: str) -> None:
-    """Definite, with the path to the field, and a text that says what to do."""
+def test_invalid_transaction_is_rejected_with_the_field_path(case: str) -> None:
     request, field = BAD[case]
     with pytest.raises(InvalidRequest) as error:
         check_txn(request)
@@ -143,22 +139,22 @@ def test_bad_transaction_at_the_door_is_refused_by_its_path(case: str) -> None:
 
 
 @pytest.mark.parametrize("bound", ["start_text", "end_text"])
-def test_range_with_bounds_in_a_transaction_is_refused(bound: str) -> None:
-    """As text, too, and by the field that was set."""
+def test_range_with_text_bounds_in_a_transaction_is_rejected(bound: str) -> None:
+    """The error names the text field that the client set."""
     with pytest.raises(InvalidRequest) as error:
         check_txn(txn(ranged(**{bound: "p1"})))
     assert error.value.field == f"then[0].range.{bound}"
 
 
 GOOD = {
-    "as many as there may be": txn(*[get()] * limits.TRANSACTION_OPERATIONS_MAX),
+    "maximum number of operations": txn(*[get()] * limits.TRANSACTION_OPERATIONS_MAX),
     "a comparison alone": txn(compare=[Compare(key=b"k", value=b"")]),
     "the same key in both branches": txn(put(), otherwise=[delete()]),
     "a key that is read and written": txn(get(), put(), get(), compare=[Compare(key=b"k", revision=0)]),
     "strong operations": txn(get(consistency=STRONG), put(key=b"a", consistency=STRONG)),
     "a large page of keys": txn(ranged(limit=limits.RANGE_LIMIT_MAX, keys_only=True)),
-    "a name and a session": txn(put(), request=NAME, session=kv_pb2.SessionToken().SerializeToString()),
-    "values in order": txn(
+    "a request id and a session": txn(put(), request=REQUEST_ID, session=kv_pb2.SessionToken().SerializeToString()),
+    "ordering comparisons": txn(
         compare=[
             Compare(key=b"k", value=b"v", operator=GREATER),
             Compare(key=b"k", revision=1, operator=LESS),
@@ -168,13 +164,12 @@ GOOD = {
 
 
 @pytest.mark.parametrize("case", GOOD)
-def test_good_transaction_at_the_door_is_taken(case: str) -> None:
-    """Bounds are inclusive."""
+def test_valid_transaction_is_accepted(case: str) -> None:
+    """The limits are inclusive."""
     check_txn(GOOD[case])
 
 
-def test_text_fields_of_a_transaction_checked_become_bytes() -> None:
-    """Afterwards there are only bytes, in comparisons and in both branches."""
+def test_validation_converts_text_fields_to_bytes() -> None:
     request = txn(
         Operation(put=Put(key_text="ä", value_text="1")),
         Operation(range=Range(prefix_text="p")),
@@ -190,8 +185,7 @@ def test_text_fields_of_a_transaction_checked_become_bytes() -> None:
     )
 
 
-def test_text_shown_in_a_transactions_answer_is_that_of_its_reads() -> None:
-    """Of the branch that was taken."""
+def test_response_gets_text_fields_for_reads_of_the_executed_branch() -> None:
     request = txn(put(), otherwise=[get(key=b"g"), ranged(), put()])
     items = [kv_pb2.KeyValue(key=b"p1", value=b"\xff")]
     results = [
@@ -208,10 +202,10 @@ def test_text_shown_in_a_transactions_answer_is_that_of_its_reads() -> None:
     assert response.results[2] == results[2]
 
 
-# ---- the names of requests ------------------------------------------------------------------------------------------
+# ---- request ids ----
 
-BAD_NAMES = {
-    "none of it": (RequestId(), "request.session"),
+BAD_REQUEST_IDS = {
+    "empty": (RequestId(), "request.session"),
     "a short session": (RequestId(session=bytes(15), sequence=1), "request.session"),
     "a long session": (RequestId(session=bytes(17), sequence=1), "request.session"),
     "no sequence": (RequestId(session=bytes(16)), "request.acknowledged"),
@@ -223,35 +217,35 @@ BAD_NAMES = {
 }
 
 
-@pytest.mark.parametrize("case", BAD_NAMES)
+@pytest.mark.parametrize("case", BAD_REQUEST_IDS)
 @pytest.mark.parametrize("kind", ["put", "delete", "txn"])
-def test_name_of_a_request_that_names_nothing_is_refused(case: str, kind: str) -> None:
-    """Else two clients could share a session, or a result be forgotten before it is known."""
-    name, field = BAD_NAMES[case]
+def test_invalid_request_id_is_rejected(case: str, kind: str) -> None:
+    """Otherwise two clients could share a session, or a result could be dropped before the client has it."""
+    request_id, field = BAD_REQUEST_IDS[case]
     check = {
-        "put": lambda: kv.check_put(Put(key=b"k", request=name)),
-        "delete": lambda: kv.check_delete(Delete(key=b"k", request=name)),
-        "txn": lambda: check_txn(txn(put(), request=name)),
+        "put": lambda: kv.check_put(Put(key=b"k", request=request_id)),
+        "delete": lambda: kv.check_delete(Delete(key=b"k", request=request_id)),
+        "txn": lambda: check_txn(txn(put(), request=request_id)),
     }
     with pytest.raises(InvalidRequest) as error:
         check[kind]()
     assert error.value.field == field
 
 
-def test_name_of_an_eventual_write_is_refused() -> None:
-    """Only strong writes execute once by name."""
+def test_request_id_on_an_eventual_write_is_rejected() -> None:
+    """Only strong writes are deduplicated by request id."""
     for request, check in (
-        (Put(key=b"k", consistency=EVENTUAL, request=NAME), kv.check_put),
-        (Delete(key=b"k", consistency=EVENTUAL, request=NAME), kv.check_delete),
+        (Put(key=b"k", consistency=EVENTUAL, request=REQUEST_ID), kv.check_put),
+        (Delete(key=b"k", consistency=EVENTUAL, request=REQUEST_ID), kv.check_delete),
     ):
         with pytest.raises(InvalidRequest) as error:
             check(request)  # type: ignore[operator]
         assert error.value.field == "request"
 
 
-def test_name_of_a_strong_write_is_taken() -> None:
-    """The first request of a client, with nothing acknowledged; whatever its clock says."""
-    name = RequestId(session=bytes(16), sequence=1, started=0)
-    kv.check_put(Put(key=b"k", request=name, if_revision=0))
-    kv.check_delete(Delete(key=b"k", request=name))
-    check_txn(txn(get(), request=name))
+def test_request_id_on_a_strong_write_is_accepted() -> None:
+    """A client's first request acknowledges nothing and may have any start time."""
+    request_id = RequestId(session=bytes(16), sequence=1, started=0)
+    kv.check_put(Put(key=b"k", request=request_id, if_revision=0))
+    kv.check_delete(Delete(key=b"k", request=request_id))
+    check_txn(txn(get(), request=request_id))

@@ -1,4 +1,4 @@
-"""What validation refuses, field by field."""
+"""Tests of the validation of key-value requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SINGLE: dict[type, Callable[[Any], None]] = {
 
 
 def check(request: Any) -> None:
-    """The check for its type."""
+    """Run the validator for the request's type."""
     if isinstance(request, Range):
         kv.check_range(request, shards=8)
     elif isinstance(request, Watch):
@@ -66,10 +66,10 @@ BAD: dict[str, tuple[Any, str]] = {
     "bound without bounded": (Get(key=b"k", max_staleness_ms=5), "max_staleness_ms"),
     "range bound without bounded": (Range(consistency=SESSION, max_staleness_ms=5), "max_staleness_ms"),
     "long token": (Get(key=b"k", consistency=SESSION, session=LONG_TOKEN), "session"),
-    "token of nonsense": (Get(key=b"k", consistency=SESSION, session=b"\xff\xff"), "session"),
-    "token of nonsense with a write": (Put(key=b"k", session=b"\xff\xff"), "session"),
-    "token of nonsense with a delete": (Delete(key=b"k", session=b"\xff\xff"), "session"),
-    "token of nonsense with a range": (Range(session=b"\xff\xff"), "session"),
+    "malformed token": (Get(key=b"k", consistency=SESSION, session=b"\xff\xff"), "session"),
+    "malformed token with a write": (Put(key=b"k", session=b"\xff\xff"), "session"),
+    "malformed token with a delete": (Delete(key=b"k", session=b"\xff\xff"), "session"),
+    "malformed token with a range": (Range(session=b"\xff\xff"), "session"),
     "eventual increment with a bound": (Increment(key=b"k", consistency=EVENTUAL, max=5), "min"),
     "bounds in the wrong order": (Increment(key=b"k", min=2, max=1), "min"),
     "turn of an eventual read": (
@@ -91,11 +91,11 @@ BAD: dict[str, tuple[Any, str]] = {
     "large page": (Range(limit=limits.RANGE_LIMIT_MAX + 1), "limit"),
     "long page token": (Range(page_token=LONG_KEY), "page_token"),
     "unknown shard": (Range(shard=8), "shard"),
-    "large batch": (
+    "batch with too many operations": (
         kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation()] * (limits.BATCH_OPERATIONS_MAX + 1)),
         "operations",
     ),
-    "heavy batch": (
+    "batch with too many bytes": (
         kv_pb2.BatchRequest(
             operations=[kv_pb2.BatchOperation(put=Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX)))]
             * 5
@@ -106,8 +106,7 @@ BAD: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("case", BAD)
-def test_bad_request_at_the_door_is_refused_by_its_field(case: str) -> None:
-    """Definite, with the field's name, and a text that says what to do."""
+def test_invalid_request_is_rejected_with_its_field(case: str) -> None:
     request, field = BAD[case]
     with pytest.raises(InvalidRequest) as error:
         check(request)
@@ -130,13 +129,13 @@ GOOD = [
 
 
 @pytest.mark.parametrize("request_", GOOD, ids=lambda request: type(request).__name__)
-def test_good_request_at_the_door_is_taken(request_: Any) -> None:
-    """Bounds are inclusive."""
+def test_valid_request_is_accepted(request_: Any) -> None:
+    """The limits are inclusive."""
     check(request_)
 
 
-def test_text_fields_checked_become_bytes() -> None:
-    """Afterwards there is one key, one value, one level."""
+def test_validation_converts_text_fields_to_bytes() -> None:
+    """Validation also fills in the default consistency."""
     request = Put(key_text="schlüssel", value_text="wert")
     kv.check_put(request)
     assert (request.key, request.value, request.key_text, request.value_text) == (
@@ -151,8 +150,7 @@ def test_text_fields_checked_become_bytes() -> None:
     assert (ranged.prefix, ranged.start, ranged.end) == (b"a", b"ab", b"b")
 
 
-def test_text_shown_of_undecodable_bytes_is_replaced() -> None:
-    """For people; the bytes are there too."""
+def test_text_fields_replace_undecodable_bytes() -> None:
     response = kv_pb2.GetResponse(value=b"\xffv")
     kv.encode_text_fields(response, b"k\xfe")
     assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")

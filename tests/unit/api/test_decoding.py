@@ -10,7 +10,7 @@ from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
 
 
 def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
-    """The asyncio server of grpcio 1.81 is such a server."""
+    """The asyncio server of grpcio 1.81 uses only generic handlers."""
     handlers: list[Any] = []
     server = SimpleNamespace(
         add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None

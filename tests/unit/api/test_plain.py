@@ -1,4 +1,4 @@
-"""What we read and write of protobuf's encoding ourselves, held against the library."""
+"""Compares the hand-written protobuf codec with the protobuf library."""
 
 from __future__ import annotations
 
@@ -21,20 +21,25 @@ from kvnode.storage import records
 from kvnode.types import Origin
 from tests.support.hypothesis_profile import fuzz
 
-NAME = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
+REQUEST_ID = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
 SAMPLES: list[tuple[Callable[[bytes], Any], Any]] = [
     (
         kv.decode_put,
-        PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME),
+        PutRequest(
+            key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=REQUEST_ID
+        ),
     ),
     (kv.decode_get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
-    (kv.decode_command, Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=NAME, age_ms=70_000)),
+    (
+        kv.decode_command,
+        Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=REQUEST_ID, age_ms=70_000),
+    ),
 ]
 
 
 def agree(read: Callable[[bytes], Any], kind: Any, data: bytes) -> bool:
-    """Whether the bytes are plain; then the library must find the same, and nothing more."""
+    """Return True if `read` accepts `data`, after asserting that the library decodes the same message."""
     if (ours := read(data)) is None:
         return False
     name = ours.request and {
@@ -52,8 +57,8 @@ def agree(read: Callable[[bytes], Any], kind: Any, data: bytes) -> bool:
     return True
 
 
-def neighbours(data: bytes) -> Iterator[bytes]:
-    """Cut anywhere, with any byte changed or put in, with any of its ends once more, with any number stretched."""
+def mutations(data: bytes) -> Iterator[bytes]:
+    """Yield mutations of `data`: truncations, repetitions, single-byte edits and overlong varints."""
     for at in range(len(data) + 1):
         yield from (data[:at], data[at:], data + data[:at], data + data[at:], data[:at] + data[at + 1 :])
         for byte in range(256):
@@ -66,13 +71,13 @@ def neighbours(data: bytes) -> Iterator[bytes]:
 
 
 @pytest.mark.parametrize(("read", "sample"), SAMPLES, ids=["put", "get", "command"])
-def test_whatever_is_read_as_plain_is_the_same_to_the_library(
+def test_fast_decoder_agrees_with_the_library_on_mutated_input(
     read: Callable[[bytes], Any], sample: Any
 ) -> None:
-    """Else the door would judge another key than is served, or replicas apply different things."""
+    """Otherwise a node could authorize one key and serve another, or replicas could diverge."""
     data = sample.SerializeToString()
     assert agree(read, type(sample), data)
-    assert {agree(read, type(sample), other) for other in neighbours(data)} == {True, False}
+    assert {agree(read, type(sample), other) for other in mutations(data)} == {True, False}
 
 
 @pytest.mark.slow
@@ -84,11 +89,10 @@ def test_whatever_is_read_as_plain_is_the_same_to_the_library(
     st.text(max_size=3),
     st.booleans(),
 )
-def test_entries_that_we_encode_are_the_librarys(
-    key: bytes, value: bytes, number: int, text: str, is_named: bool
+def test_encoded_entries_match_the_library_byte_for_byte(
+    key: bytes, value: bytes, number: int, text: str, has_request_id: bool
 ) -> None:
-    """Byte for byte."""
-    name = NAME if is_named else None
+    name = REQUEST_ID if has_request_id else None
     request = kv.decode_put(PutRequest(key=key, value=value, request=name).SerializeToString())
     assert request is not None
     command = Command(
@@ -132,12 +136,11 @@ def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field:
     assert decode_write(ours.encode()).keep_ttl is keep_ttl
 
 
-def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
-    """Whatever is done to its bytes."""
+def test_sequencing_decoder_agrees_with_the_library_on_mutated_input() -> None:
     assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
     write = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9)
     read = 0
-    for data in neighbours(Sequencing(5, [write, write], 7).encode()):
+    for data in mutations(Sequencing(5, [write, write], 7).encode()):
         try:
             ours = decode_sequencing(data)
         except DecodeError:
@@ -152,8 +155,8 @@ def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
     assert read > 1_000
 
 
-def test_numbers_of_any_size_keep_their_bytes_on_wire_and_disk() -> None:
-    """Compiled, those beyond a machine word go another way."""
+def test_integers_of_every_width_encode_correctly_on_wire_and_disk() -> None:
+    """Compiled code takes a different path for integers that do not fit a machine word."""
     for number in EDGES:
         out = BytesWriter()
         protobuf.write_varint(out, 5, number)

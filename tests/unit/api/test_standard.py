@@ -1,4 +1,4 @@
-"""Health and reflection: what they say, and that their calls end when the node does."""
+"""Tests of the standard gRPC health and reflection services, including their shutdown."""
 
 from __future__ import annotations
 
@@ -16,109 +16,110 @@ from kvnode.api.reflection import Reflection
 
 
 class Aborted(Exception):
-    """What a call was ended with."""
+    """Raised by the fake context with the status code and details of an aborted call."""
 
 
 class Context:
-    """A call's, as far as it is needed here."""
+    """A fake servicer context that supports only `abort`."""
 
     async def abort(self, code: grpc.StatusCode, details: str) -> NoReturn:
-        """Ends the call."""
         raise Aborted(code, details)
 
 
-async def watch(health: HealthService, service: str, told: list[Any]) -> None:
-    """A caller that reads all it gets."""
+async def watch(health: HealthService, service: str, statuses: list[Any]) -> None:
+    """Watch a service and append each status to `statuses`."""
     async for response in health.Watch(health_pb2.HealthCheckRequest(service=service), Context()):
-        told.append(response.status)
+        statuses.append(response.status)
 
 
-async def turns(count: int = 5) -> None:
-    """Lets others run."""
+async def yield_to_loop(count: int = 5) -> None:
+    """Run `count` event loop iterations."""
     for _ in range(count):
         await asyncio.sleep(0)
 
 
-async def test_check_tells_the_state_of_a_service_and_knows_no_others() -> None:
-    """Each by its name."""
+async def test_check_returns_service_status_or_not_found() -> None:
     health = HealthService()
     health.set({"": True, "kv": False})
     for service, state in (("", SERVING), ("kv", NOT_SERVING)):
-        answer = await health.Check(health_pb2.HealthCheckRequest(service=service), Context())
-        assert answer.status == state
+        response = await health.Check(health_pb2.HealthCheckRequest(service=service), Context())
+        assert response.status == state
     with pytest.raises(Aborted, match="NOT_FOUND"):
         await health.Check(health_pb2.HealthCheckRequest(service="nobody"), Context())
 
 
-async def test_watch_tells_each_change_once() -> None:
-    """Also of a service that comes later; what changes nothing is not told."""
+async def test_watch_reports_each_status_change_once() -> None:
+    """The watched service is registered only after the watch has started."""
     health = HealthService()
-    told = []
-    watching = asyncio.create_task(watch(health, "kv", told))
+    statuses = []
+    watching = asyncio.create_task(watch(health, "kv", statuses))
     for states in ({"": True}, {"kv": True}, {"kv": True}, {"kv": False, "": False}):
-        await turns()
+        await yield_to_loop()
         health.set(states)
-    await turns()
-    assert told == [SERVICE_UNKNOWN, SERVING, NOT_SERVING]
+    await yield_to_loop()
+    assert statuses == [SERVICE_UNKNOWN, SERVING, NOT_SERVING]
     watching.cancel()
 
 
-async def test_watch_that_ends_has_told_the_last_state() -> None:
-    """Though both came in the same moment: who watches must not think that the node serves. One that begins later ends, too."""
+async def test_watch_reports_final_status_before_shutdown() -> None:
+    """The client must not be left with SERVING. A watch that starts after the shutdown fails too."""
     health = HealthService()
-    told = []
+    statuses = []
     health.set({"": True})
-    watching = asyncio.create_task(watch(health, "", told))
-    await turns()
+    watching = asyncio.create_task(watch(health, "", statuses))
+    await yield_to_loop()
     health.set({"": False})
     health.end()
     with pytest.raises(Aborted, match="UNAVAILABLE"):
         await watching
-    assert told == [SERVING, NOT_SERVING]
+    assert statuses == [SERVING, NOT_SERVING]
     with pytest.raises(Aborted, match="UNAVAILABLE"):
-        await watch(health, "", told)
+        await watch(health, "", statuses)
 
 
-async def test_caller_that_does_not_read_keeps_nobody_waiting() -> None:
-    """The node sets its health, and others hear it."""
+async def test_slow_watcher_does_not_block_other_watchers() -> None:
     health = HealthService()
-    told = []
+    statuses = []
     health.set({"": True})
     stuck = health.Watch(health_pb2.HealthCheckRequest(), Context())
-    await anext(stuck)  # (Whoever does not ask for the next one leaves the handler where it is.)
-    watching = asyncio.create_task(watch(health, "", told))
-    await turns()
+    await anext(stuck)  # The handler stays suspended, because this client reads no further.
+    watching = asyncio.create_task(watch(health, "", statuses))
+    await yield_to_loop()
     health.set({"": False})
-    await turns()
-    assert told == [SERVING, NOT_SERVING]
+    await yield_to_loop()
+    assert statuses == [SERVING, NOT_SERVING]
     watching.cancel()
     await stuck.aclose()  # type: ignore[attr-defined]
 
 
-async def test_reflection_stream_ends_when_the_node_does() -> None:
-    """What was asked before is answered."""
-    served = Reflection(["kvapi.v1.KV"])
-    asked: asyncio.Queue[Any] = asyncio.Queue()
+async def test_reflection_stream_ends_on_shutdown() -> None:
+    reflection = Reflection(["kvapi.v1.KV"])
+    queue: asyncio.Queue[Any] = asyncio.Queue()
 
-    async def questions() -> AsyncIterator[Any]:
+    async def requests() -> AsyncIterator[Any]:
         while True:
-            yield await asked.get()
+            yield await queue.get()
 
-    answers = served.ServerReflectionInfo(questions(), Context())
-    asked.put_nowait(reflection_pb2.ServerReflectionRequest(list_services=""))
-    assert [one.name for one in (await anext(answers)).list_services_response.service] == ["kvapi.v1.KV"]
-    waiting = asyncio.ensure_future(anext(answers, "over"))
-    await turns()
+    responses = reflection.ServerReflectionInfo(requests(), Context())
+    queue.put_nowait(reflection_pb2.ServerReflectionRequest(list_services=""))
+    assert [service.name for service in (await anext(responses)).list_services_response.service] == [
+        "kvapi.v1.KV"
+    ]
+    waiting = asyncio.ensure_future(anext(responses, "over"))
+    await yield_to_loop()
     assert not waiting.done()
-    served.end()
+    reflection.end()
     assert await waiting == "over"
 
 
-async def test_reflection_stream_ends_with_its_questions() -> None:
-    """As grpcurl's does."""
-    served = Reflection(["kvapi.v1.KV"])
+async def test_reflection_stream_ends_when_the_client_half_closes() -> None:
+    """grpcurl ends its streams this way."""
+    reflection = Reflection(["kvapi.v1.KV"])
 
-    async def one_question() -> AsyncIterator[Any]:
+    async def single_request() -> AsyncIterator[Any]:
         yield reflection_pb2.ServerReflectionRequest(list_services="")
 
-    assert len([answer async for answer in served.ServerReflectionInfo(one_question(), Context())]) == 1
+    assert (
+        len([response async for response in reflection.ServerReflectionInfo(single_request(), Context())])
+        == 1
+    )

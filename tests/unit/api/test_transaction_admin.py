@@ -1,4 +1,4 @@
-"""The operators' view of transactions: names parsed, what is listed, and how one is ended."""
+"""Tests of the admin API that lists and resolves transactions."""
 
 from __future__ import annotations
 
@@ -39,17 +39,16 @@ def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
 
 
 async def listed(harness: TwoPhaseHarness, **fields: Any) -> list[tuple[str, int, int]]:
-    """Names, shards and states, in the order of the answer."""
+    """Return the id, shard and state of each listed transaction, in response order."""
     response = await admin(harness).list(cluster_pb2.TransactionsRequest(**fields))
     return [(info.transaction_id, info.shard, info.state) for info in response.transactions]
 
 
-# ---- names ----------------------------------------------------------------------------------------------------------
+# ---- transaction ids ----
 
 
 @given(st.integers(0, 2**64 - 1), st.binary(min_size=1, max_size=16))
-def test_transactions_name_parsed_is_itself(start: int, name: bytes) -> None:
-    """What is printed can be asked for."""
+def test_transaction_id_round_trips_through_text(start: int, name: bytes) -> None:
     assert parse_transaction_id(str(Txn(start, name))) == Txn(start, name)
 
 
@@ -72,19 +71,18 @@ def test_transactions_name_parsed_is_itself(start: int, name: bytes) -> None:
         "1_0.0f",
     ],
 )
-def test_text_that_names_no_transaction_is_refused(text: str) -> None:
-    """With the field's name, and what a name looks like."""
+def test_malformed_transaction_id_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRequest, match="is not a transaction id") as error:
         parse_transaction_id(text)
     assert error.value.field == "transaction_id"
 
 
-# ---- listing --------------------------------------------------------------------------------------------------------
+# ---- listing ----
 
 
 @simulated
-async def test_transactions_under_way_are_listed_the_oldest_first(harness: TwoPhaseHarness) -> None:
-    """In each shard that has voted; one that is committed and spreads, at its anchor."""
+async def test_open_transactions_are_listed_oldest_first(harness: TwoPhaseHarness) -> None:
+    """A committed transaction stays listed at its anchor until all participants have applied it."""
     await harness.lock(TWO, put(b"a"))
     await harness.lock(THREE, put(b"b"))
     await harness.prepare(ONE, part(put(b"c")), shard=1)
@@ -99,14 +97,14 @@ async def test_transactions_under_way_are_listed_the_oldest_first(harness: TwoPh
 
 
 @simulated
-async def test_prepared_transaction_is_listed_with_what_it_holds(harness: TwoPhaseHarness) -> None:
-    """Its keys, up to a number, its prefixes, the eventual writes that wait for it, and for how long it has been known."""
+async def test_prepared_transaction_is_listed_with_its_locks(harness: TwoPhaseHarness) -> None:
+    """The entry also counts blocked eventual writes, and its key lists are truncated."""
     await harness.prepare(ONE, part(put(b"w"), get(b"r"), ranged(b"p")), anchor=1)
     await harness.propose(
         sequence=replication_pb2.SequenceCommand(writes=[eventual(1, b"w"), eventual(2, b"r")])
     )
     harness.recovers = True
-    harness.two_phase.pushes.push = lambda shard, one: None  # type: ignore[method-assign]
+    harness.two_phase.pushes.push = lambda shard, transaction: None  # type: ignore[method-assign]
     harness.two_phase.pushes.step()
     await turns()
     (info,) = (await admin(harness).list(cluster_pb2.TransactionsRequest())).transactions
@@ -119,8 +117,8 @@ async def test_prepared_transaction_is_listed_with_what_it_holds(harness: TwoPha
 
 
 @simulated
-async def test_keys_that_others_wait_for_are_listed(harness: TwoPhaseHarness) -> None:
-    """For their locks, and in line to read them."""
+async def test_contended_keys_are_listed(harness: TwoPhaseHarness) -> None:
+    """The list counts both lock waiters and readers in the contention queue."""
     key = harness.key(0)
     other = harness.key(0, b"other")
     await harness.lock(TWO, put(key))
@@ -145,11 +143,10 @@ async def test_keys_that_others_wait_for_are_listed(harness: TwoPhaseHarness) ->
 
 
 @simulated
-async def test_transactions_that_ended_are_listed_only_where_asked_for(harness: TwoPhaseHarness) -> None:
-    """The latest first, so many; or the one that is named."""
-    for one, commit in ((ONE, True), (TWO, False), (THREE, True)):
-        await harness.prepare(one, part(put(b"a")), participants=(0,))
-        await harness.decide(one, commit)
+async def test_resolved_transactions_are_listed_only_on_request(harness: TwoPhaseHarness) -> None:
+    for transaction, commit in ((ONE, True), (TWO, False), (THREE, True)):
+        await harness.prepare(transaction, part(put(b"a")), participants=(0,))
+        await harness.decide(transaction, commit)
     assert await listed(harness) == []
     ended = [(str(THREE), 0, COMMITTED), (str(TWO), 0, ABORTED), (str(ONE), 0, COMMITTED)]
     assert await listed(harness, ended=True) == ended
@@ -158,28 +155,29 @@ async def test_transactions_that_ended_are_listed_only_where_asked_for(harness: 
 
 
 @simulated
-async def test_transactions_of_an_unknown_shard_are_refused(harness: TwoPhaseHarness) -> None:
-    """With the field's name."""
+async def test_listing_an_unknown_shard_is_rejected(harness: TwoPhaseHarness) -> None:
     with pytest.raises(InvalidRequest) as error:
         await listed(harness, shard=2)
     assert error.value.field == "shard"
 
 
-# ---- ending ---------------------------------------------------------------------------------------------------------
+# ---- resolving ----
 
 
-async def resolve(harness: TwoPhaseHarness, one: Txn) -> int:
-    """An operator ends a transaction; its state then."""
-    response = await admin(harness).resolve(cluster_pb2.ResolveTransactionRequest(transaction_id=str(one)))
+async def resolve(harness: TwoPhaseHarness, transaction: Txn) -> int:
+    """Resolve a transaction through the admin API and return its final state."""
+    response = await admin(harness).resolve(
+        cluster_pb2.ResolveTransactionRequest(transaction_id=str(transaction))
+    )
     return response.state
 
 
 @simulated
-async def test_transaction_resolved_by_hand_ends_as_its_anchor_says(harness: TwoPhaseHarness) -> None:
-    """Undecided: aborted; decided: applied where it was not; asked again, the same."""
-    for one, key in ((ONE, b"a"), (TWO, b"b")):
+async def test_manual_resolve_follows_the_anchors_decision(harness: TwoPhaseHarness) -> None:
+    """An undecided transaction is aborted, a committed one is applied, and repeating the call is harmless."""
+    for transaction, key in ((ONE, b"a"), (TWO, b"b")):
         for shard in (0, 1):
-            await harness.prepare(one, part(put(key)), shard=shard)
+            await harness.prepare(transaction, part(put(key)), shard=shard)
     await harness.decide(TWO)
     assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
     assert not any(replica.machine.transactions.prepared for replica in harness.replicas.values())
@@ -188,8 +186,8 @@ async def test_transaction_resolved_by_hand_ends_as_its_anchor_says(harness: Two
 
 
 @simulated
-async def test_transaction_that_no_replica_here_knows_is_refused(harness: TwoPhaseHarness) -> None:
-    """Another node may know it; nothing is decided for it."""
+async def test_resolving_an_unknown_transaction_is_rejected(harness: TwoPhaseHarness) -> None:
+    """Another node may know the transaction, so this node must not decide it."""
     with pytest.raises(InvalidRequest, match="ask another node"):
         await resolve(harness, ONE)
     assert not harness.replica.machine.transactions.ended

@@ -1,4 +1,4 @@
-"""Handing a shard over, asked of a node that cannot."""
+"""Tests of leadership transfer requests that reach a follower."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from kvnode.types import Origin
 
 
 @pytest.mark.parametrize(
-    ("leader", "error", "said"),
+    ("leader", "error", "message"),
     [
         ("n2", NotLeader, "n1 does not lead it; ask n2 at n2:7401"),
         ("", NoLeader, "shard 0 has no leader that n1 knows of"),
     ],
 )
-async def test_transfer_asked_of_a_follower_names_the_leader_or_says_that_there_is_none(
-    leader: str, error: type[KvnodeError], said: str
+async def test_transfer_on_a_follower_names_the_leader_or_reports_none(
+    leader: str, error: type[KvnodeError], message: str
 ) -> None:
-    """Without a majority there is nobody else to ask."""
     unused: Any = None
     admin = ShardAdmin(
         me=Origin("n1", 1),
@@ -35,5 +34,5 @@ async def test_transfer_asked_of_a_follower_names_the_leader_or_says_that_there_
         detector=unused,
         addresses=unused,
     )
-    with pytest.raises(error, match=said):
+    with pytest.raises(error, match=message):
         await admin.transfer_leadership(cluster_pb2.TransferLeadershipRequest(shard=0))

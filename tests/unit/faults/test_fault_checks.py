@@ -1,4 +1,4 @@
-"""What cannot be injected is refused, with the name of the field."""
+"""Tests of the validation of fault injection requests."""
 
 from __future__ import annotations
 
@@ -42,8 +42,7 @@ Clock = fault_pb2.ClockFault
         (Fault(clock=Clock(rate=1.5), duration_ms=1_300_000), "fault.clock.rate"),
     ],
 )
-def test_fault_out_of_bounds_is_refused_with_its_field(fault: fault_pb2.InjectedFault, field: str) -> None:
-    """What says nothing, names nobody, or goes too far: the field, and what would be right."""
+def test_invalid_fault_is_rejected_with_its_field(fault: fault_pb2.InjectedFault, field: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         check(fault, "n1", ["n2", "n3"], [])
     assert caught.value.field == field
@@ -64,14 +63,13 @@ def test_fault_out_of_bounds_is_refused_with_its_field(fault: fault_pb2.Injected
         Fault(clock=Clock(offset_ms=500_000, rate=0.5)),
     ],
 )
-def test_fault_at_its_bounds_is_accepted(fault: fault_pb2.InjectedFault) -> None:
-    """The bounds themselves are inside."""
+def test_fault_at_its_limits_is_accepted(fault: fault_pb2.InjectedFault) -> None:
     check(fault, "n1", ["n2", "n3"], [])
 
 
-def test_clock_faults_together_may_not_exceed_what_one_may() -> None:
-    """Two of six minutes would make twelve: the second one is refused, and says why."""
-    one = Fault(clock=Clock(offset_ms=360_000), duration_ms=1000)
-    check(one, "n1", [], [Fault(link=Link(loss=1))])
+def test_clock_offset_limit_applies_to_the_sum_of_all_faults() -> None:
+    """Two offsets of six minutes exceed the limit of ten."""
+    skew = Fault(clock=Clock(offset_ms=360_000), duration_ms=1000)
+    check(skew, "n1", [], [Fault(link=Link(loss=1))])
     with pytest.raises(InvalidRequest, match="720000 ms"):
-        check(one, "n1", [], [one])
+        check(skew, "n1", [], [skew])

@@ -1,4 +1,4 @@
-"""A disk that is slow, full or broken, as injected, over a real one."""
+"""Tests of `FaultyDisk`, which makes a real disk slow, full or failing."""
 
 from __future__ import annotations
 
@@ -13,14 +13,13 @@ from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 
 @pytest.fixture
 def disk(tmp_path: Path) -> FaultyDisk:
-    """An empty disk with a file of a kilobyte."""
+    """Return a disk with one preallocated 1 KiB file, "a"."""
     faulty = FaultyDisk(RealDisk(tmp_path / "data", ballast_size_bytes=4096))
     faulty.preallocate("a", 1024)
     return faulty
 
 
-def test_disk_without_trouble_is_the_disk_below(disk: FaultyDisk) -> None:
-    """Every call reaches it."""
+def test_disk_without_faults_delegates_every_call(disk: FaultyDisk) -> None:
     disk.write("a", 3, b"data")
     disk.sync("a")
     disk.sync_directory()
@@ -39,32 +38,29 @@ def test_disk_without_trouble_is_the_disk_below(disk: FaultyDisk) -> None:
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
-def test_delay_blocks_the_calling_thread_until_it_is_over(disk: FaultyDisk, call: str) -> None:
-    """A delay of a minute holds each write and each sync; when the fault ends, what is held goes on at once."""
+def test_delay_blocks_the_calling_thread_until_healed(disk: FaultyDisk, call: str) -> None:
     disk.set(DiskFaults(delay=60))
     work = {"write": lambda: disk.write("a", 0, b"late"), "sync": lambda: disk.sync("a")}[call]
     thread = threading.Thread(target=work)
     thread.start()
     thread.join(0.1)
-    held = thread.is_alive()
+    blocked = thread.is_alive()
     unwritten = disk.read("a", 0, 4)
     disk.set(DiskFaults())
     thread.join(20)
-    assert held
+    assert blocked
     assert unwritten == bytes(4)
     assert not thread.is_alive()
     assert disk.read("a", 0, 4) == (b"late" if call == "write" else bytes(4))
 
 
-def test_delay_of_a_moment_ends_by_itself(disk: FaultyDisk) -> None:
-    """Nobody has to heal it for the write to happen."""
+def test_short_delay_elapses_without_healing(disk: FaultyDisk) -> None:
     disk.set(DiskFaults(delay=0.01))
     disk.write("a", 0, b"late")
     assert disk.read("a", 0, 4) == b"late"
 
 
-def test_full_disk_reserves_nothing_and_takes_what_is_reserved(disk: FaultyDisk) -> None:
-    """As a real one: writes into reserved space succeed, and space is back when the fault ends."""
+def test_full_disk_rejects_preallocation_but_accepts_writes_to_reserved_space(disk: FaultyDisk) -> None:
     disk.set(DiskFaults(full=True))
     with pytest.raises(OutOfSpace):
         disk.preallocate("b", 10)
@@ -77,10 +73,10 @@ def test_full_disk_reserves_nothing_and_takes_what_is_reserved(disk: FaultyDisk)
     assert disk.free_bytes()
 
 
-def test_failed_sync_fails_everything_after_it_also_when_healed(disk: FaultyDisk) -> None:
-    """Nobody knows what a disk holds whose sync failed: it is final, and reads stay possible."""
+def test_failed_sync_fails_all_later_writes_even_after_healing(disk: FaultyDisk) -> None:
+    """The contents of a disk are unknown after a failed sync, so the failure is permanent."""
     disk.set(DiskFaults(fail=True))
-    disk.write("a", 0, b"data")  # (only a sync fails)
+    disk.write("a", 0, b"data")  # Only a sync triggers the fault.
     with pytest.raises(DiskFailed, match="injected"):
         disk.sync("a")
     disk.set(DiskFaults())

@@ -1,4 +1,4 @@
-"""Incoming messages that get lost or come late, as injected, on virtual time."""
+"""Tests of injected loss and delay of incoming peer messages, in virtual time."""
 
 from __future__ import annotations
 
@@ -19,63 +19,63 @@ OUT = fault_pb2.LINK_DIRECTION_OUT
 IN = fault_pb2.LINK_DIRECTION_IN
 
 
-class Node:
-    """The endpoint behind: remembers what it handled."""
+class RecordingHandler:
+    """A fake peer handler that records the requests that reach it."""
 
     def __init__(self) -> None:
         self.handled: list[Any] = []
 
     async def handle(self, request: Any) -> Any:
-        """One request."""
         self.handled.append(request)
         return "answer"
 
     async def install_snapshot(self, requests: AsyncIterator[Any]) -> Any:
-        """All parts."""
         async for request in requests:
             self.handled.append(request)
         return "answer"
 
 
-def world(loop: SimulatedLoop, *faults: fault_pb2.LinkFault) -> tuple[FaultyEndpoint, Node, Links]:
-    """A node's endpoint with these faults before it."""
+def make_endpoint(
+    loop: SimulatedLoop, *faults: fault_pb2.LinkFault
+) -> tuple[FaultyEndpoint, RecordingHandler, Links]:
+    """Return a faulty endpoint with `faults` active, the handler that it wraps, and its links."""
     links = Links(loop, loop.random("links"))
-    node = Node()
+    handler = RecordingHandler()
     links.set({str(number): fault for number, fault in enumerate(faults)})
-    return FaultyEndpoint(node, links), node, links
+    return FaultyEndpoint(handler, links), handler, links
 
 
-def of(sender: str, request: Any, number: int = 0) -> Any:
-    """The request, as that peer sends it."""
+def sent_by(sender: str, request: Any, number: int = 0) -> Any:
+    """Set the sender and message id in the request's header and return the request."""
     request.message.from_node = sender
     request.message.id = number
     return request
 
 
-def test_request_over_a_cut_link_is_not_handled_and_not_answered() -> None:
-    """Until the fault ends: then the stream that it was on need not stall any longer. Other peers' requests are handled."""
+def test_dropped_request_hangs_until_the_fault_ends() -> None:
+    """The request then fails, which unblocks its stream. Requests from other peers are unaffected."""
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, node, links = world(loop, fault_pb2.LinkFault(peer="n2", direction=IN, loss=1))
-        lost = loop.create_task(endpoint.handle(of("n2", replication_pb2.AppendRequest())))
-        assert await endpoint.handle(of("n3", replication_pb2.AppendRequest())) == "answer"
+        endpoint, handler, links = make_endpoint(loop, fault_pb2.LinkFault(peer="n2", direction=IN, loss=1))
+        lost = loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())))
+        assert await endpoint.handle(sent_by("n3", replication_pb2.AppendRequest())) == "answer"
         await asyncio.sleep(5)
         assert not lost.done()
         links.set({})
         with pytest.raises(Unavailable, match="n2"):
             await lost
-        assert [request.message.from_node for request in node.handled] == ["n3"]
-        assert await endpoint.handle(of("n2", replication_pb2.AppendRequest())) == "answer"
+        assert [request.message.from_node for request in handler.handled] == ["n3"]
+        assert await endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())) == "answer"
 
     run(main, 1)
 
 
-def test_lost_heartbeat_gets_no_word_when_the_fault_ends() -> None:
-    """A refusal, or a stream that is reset, would tell its sender something about this node: it hears nothing at all."""
+def test_dropped_heartbeat_gets_no_error_when_the_fault_ends() -> None:
+    """An error or a stream reset would show the sender that this node is alive."""
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, _, links = world(loop, fault_pb2.LinkFault(direction=IN, loss=1))
-        lost = loop.create_task(endpoint.handle(of("n2", failure_detection_pb2.HeartbeatRequest())))
+        endpoint, _, links = make_endpoint(loop, fault_pb2.LinkFault(direction=IN, loss=1))
+        lost = loop.create_task(endpoint.handle(sent_by("n2", failure_detection_pb2.HeartbeatRequest())))
         await asyncio.sleep(1)
         links.set({})
         await asyncio.sleep(GIVEN_UP_AFTER - 2)
@@ -85,53 +85,53 @@ def test_lost_heartbeat_gets_no_word_when_the_fault_ends() -> None:
     run(main, 1)
 
 
-def test_lost_request_that_nobody_waits_for_leaves_no_error_behind() -> None:
-    """The task of a request whose stream is gone fails unseen; that is not a defect to report."""
+def test_abandoned_dropped_request_logs_no_unretrieved_exception() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, _, _ = world(loop, fault_pb2.LinkFault(loss=1))
-        task = loop.create_task(endpoint.handle(of("n2", replication_pb2.AppendRequest())))
+        endpoint, _, _ = make_endpoint(loop, fault_pb2.LinkFault(loss=1))
+        task = loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())))
         await asyncio.sleep(GIVEN_UP_AFTER + 1)
         assert task.done()
         del task
-        for _ in range(SWEEP_TASKS + 1):  # the loop lets go of finished tasks now and then
+        for _ in range(SWEEP_TASKS + 1):  # The loop releases finished tasks only periodically.
             await loop.create_task(asyncio.sleep(0))
         gc.collect()
 
-    run(main, 1)  # (strict: fails for errors that nobody looked at)
+    run(main, 1)  # `run` fails if a task's exception was never retrieved.
 
 
-def test_cut_of_what_leaves_lets_requests_in() -> None:
-    """Directions are told apart."""
+def test_outbound_fault_does_not_affect_incoming_requests() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, _, _ = world(loop, fault_pb2.LinkFault(direction=OUT, loss=1))
-        assert await endpoint.handle(of("n2", replication_pb2.AppendRequest())) == "answer"
+        endpoint, _, _ = make_endpoint(loop, fault_pb2.LinkFault(direction=OUT, loss=1))
+        assert await endpoint.handle(sent_by("n2", replication_pb2.AppendRequest())) == "answer"
 
     run(main, 1)
 
 
-def test_late_requests_of_one_stream_are_handled_in_order() -> None:
-    """Whatever each is delayed; and those that come after the fault's end stay behind those that it holds."""
+def test_delayed_requests_of_one_stream_keep_their_order() -> None:
+    """A request that arrives after the fault has ended does not overtake the delayed ones."""
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, node, links = world(loop, fault_pb2.LinkFault(direction=IN, delay_ms=5, jitter_ms=100))
+        endpoint, handler, links = make_endpoint(
+            loop, fault_pb2.LinkFault(direction=IN, delay_ms=5, jitter_ms=100)
+        )
         tasks = []
         for number in range(100):
             for request in (replication_pb2.AppendRequest(), election_pb2.RequestVoteRequest()):
-                tasks.append(loop.create_task(endpoint.handle(of("n2", request, number))))
+                tasks.append(loop.create_task(endpoint.handle(sent_by("n2", request, number))))
             await asyncio.sleep(0.001)
         links.set({})
-        tasks.append(loop.create_task(endpoint.handle(of("n2", replication_pb2.AppendRequest(), 100))))
+        tasks.append(loop.create_task(endpoint.handle(sent_by("n2", replication_pb2.AppendRequest(), 100))))
         await asyncio.gather(*tasks)
         appends = [
             request.message.id
-            for request in node.handled
+            for request in handler.handled
             if isinstance(request, replication_pb2.AppendRequest)
         ]
         votes = [
             request.message.id
-            for request in node.handled
+            for request in handler.handled
             if not isinstance(request, replication_pb2.AppendRequest)
         ]
         assert appends == list(range(101))
@@ -140,22 +140,21 @@ def test_late_requests_of_one_stream_are_handled_in_order() -> None:
     run(main, 1)
 
 
-def test_snapshot_that_arrives_when_the_link_is_cut_comes_in_part_only() -> None:
-    """The parts after the cut are lost, and the transfer fails."""
+def test_partition_during_snapshot_drops_the_remaining_chunks() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
-        endpoint, node, links = world(loop, fault_pb2.LinkFault(direction=IN, delay_ms=300))
+        endpoint, handler, links = make_endpoint(loop, fault_pb2.LinkFault(direction=IN, delay_ms=300))
 
-        async def parts() -> AsyncIterator[Any]:
+        async def chunks() -> AsyncIterator[Any]:
             for number in range(10):
-                yield of("n2", replication_pb2.InstallSnapshotRequest(), number)
+                yield sent_by("n2", replication_pb2.InstallSnapshotRequest(), number)
                 await asyncio.sleep(1)
 
-        task = loop.create_task(endpoint.install_snapshot(parts()))
+        task = loop.create_task(endpoint.install_snapshot(chunks()))
         await asyncio.sleep(3)
         links.set({"cut": fault_pb2.LinkFault(peer="n2", loss=1)})
         with pytest.raises(Unavailable):
             await task
-        assert [request.message.id for request in node.handled] == [0, 1, 2]
+        assert [request.message.id for request in handler.handled] == [0, 1, 2]
 
     run(main, 1)

@@ -1,4 +1,4 @@
-"""Faults begin, add up, and end by themselves, on virtual time."""
+"""Tests of how injected faults start, combine and expire, in virtual time."""
 
 from __future__ import annotations
 
@@ -26,10 +26,12 @@ Clock = fault_pb2.ClockFault
 WALL_MS = 1_700_000_000_000
 
 
-def made(loop: SimulatedLoop, directory: Path, on_disk_full: Callable[[], None] = lambda: None) -> Injector:
-    """Node n1's injector, over a real disk and a clock that starts at `WALL_MS`."""
+def make_injector(
+    loop: SimulatedLoop, directory: Path, on_disk_full: Callable[[], None] = lambda: None
+) -> Injector:
+    """Return the injector of n1, with a real disk and a wall clock that starts at `WALL_MS`."""
     nothing: Any = None
-    ports = Environment(
+    env = Environment(
         loop=loop,
         disk=RealDisk(directory),
         store=nothing,
@@ -42,16 +44,16 @@ def made(loop: SimulatedLoop, directory: Path, on_disk_full: Callable[[], None] 
         on_fatal=lambda error: None,
         on_removed=lambda: None,
     )
-    return Injector("n1", ports, peers=lambda: ["n2", "n3"], on_disk_full=on_disk_full)
+    return Injector("n1", env, peers=lambda: ["n2", "n3"], on_disk_full=on_disk_full)
 
 
-def test_fault_ends_by_itself_after_its_time(tmp_path: Path) -> None:
-    """A minute unless it says otherwise; what is left of it is told; begin and end are logged as warnings."""
+def test_fault_expires_after_its_duration(tmp_path: Path) -> None:
+    """The default duration is one minute. The start and the end are logged as warnings."""
 
     async def main(loop: SimulatedLoop) -> None:
-        injector = made(loop, tmp_path)
-        given = injector.inject(Fault(id="mine", disk=Disk(full=True), remaining_ms=7))
-        assert (given.id, given.duration_ms, given.remaining_ms) == ("1", 60_000, 60_000)
+        injector = make_injector(loop, tmp_path)
+        injected = injector.inject(Fault(id="mine", disk=Disk(full=True), remaining_ms=7))
+        assert (injected.id, injected.duration_ms, injected.remaining_ms) == ("1", 60_000, 60_000)
         await asyncio.sleep(59)
         assert [fault.remaining_ms for fault in injector.lasting()] == [1000]
         assert not injector.env.disk.free_bytes()
@@ -70,11 +72,11 @@ def test_fault_ends_by_itself_after_its_time(tmp_path: Path) -> None:
     assert (lines[1]["fault"], lines[1]["kind"], lines[1]["full"]) == ("1", "disk", True)
 
 
-def test_heal_ends_one_fault_or_all_and_repeats_are_no_error(tmp_path: Path) -> None:
-    """By id, or all of them; an id that was never given is a mistake."""
+def test_heal_ends_one_fault_or_all_and_is_idempotent(tmp_path: Path) -> None:
+    """An id that was never issued is rejected."""
 
     async def main(loop: SimulatedLoop) -> None:
-        injector = made(loop, tmp_path)
+        injector = make_injector(loop, tmp_path)
         for peer in ("n2", "n3", ""):
             injector.inject(Fault(link=Link(peer=peer, loss=1)))
         assert [fault.id for fault in injector.heal("2")] == ["2"]
@@ -86,16 +88,15 @@ def test_heal_ends_one_fault_or_all_and_repeats_are_no_error(tmp_path: Path) -> 
             assert caught.value.field == "id"
         assert len(injector.heal("")) == 2
         assert injector.lasting() == injector.heal("") == []
-        await asyncio.sleep(120)  # the timers of what was healed are gone, too
+        await asyncio.sleep(120)  # The timers of the healed faults must not fire.
 
     run(main, 1)
 
 
-def test_clock_faults_add_up_and_end_one_by_one(tmp_path: Path) -> None:
-    """Offsets and rates together; the true time is back when the last one ends."""
+def test_clock_faults_add_up_and_expire_independently(tmp_path: Path) -> None:
 
     async def main(loop: SimulatedLoop) -> None:
-        injector = made(loop, tmp_path)
+        injector = make_injector(loop, tmp_path)
         wall_ms = injector.env.wall_ms
         await asyncio.sleep(10)
         assert wall_ms() == WALL_MS + 10_000
@@ -113,27 +114,28 @@ def test_clock_faults_add_up_and_end_one_by_one(tmp_path: Path) -> None:
     run(main, 1)
 
 
-def test_disk_that_becomes_full_is_told_at_once(tmp_path: Path) -> None:
-    """The node must not use up what it has reserved before it refuses writes."""
+def test_disk_full_fault_notifies_the_node_immediately(tmp_path: Path) -> None:
+    """The node must reject writes before it uses up its preallocated space."""
 
     async def main(loop: SimulatedLoop) -> None:
-        told: list[bool] = []
-        injector: Injector = made(loop, tmp_path, lambda: told.append(injector.env.disk.free_bytes() > 0))
+        notifications: list[bool] = []
+        injector: Injector = make_injector(
+            loop, tmp_path, lambda: notifications.append(injector.env.disk.free_bytes() > 0)
+        )
         injector.inject(Fault(disk=Disk(delay_ms=1)))
-        assert told == []
+        assert notifications == []
         injector.inject(Fault(disk=Disk(full=True)))
-        assert told == [False]
+        assert notifications == [False]
         with pytest.raises(OutOfSpace):
             injector.env.disk.preallocate("a", 1)
 
     run(main, 1)
 
 
-def test_refused_faults_leave_no_trace(tmp_path: Path) -> None:
-    """One too many, and one that is wrong."""
+def test_invalid_and_excess_faults_are_not_activated(tmp_path: Path) -> None:
 
     async def main(loop: SimulatedLoop) -> None:
-        injector = made(loop, tmp_path)
+        injector = make_injector(loop, tmp_path)
         with pytest.raises(InvalidRequest):
             injector.inject(Fault(link=Link(peer="n9", loss=1)))
         assert injector.lasting() == []

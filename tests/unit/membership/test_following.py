@@ -1,4 +1,4 @@
-"""Whom a node would ask if its disk were lost."""
+"""Tests of `unconfigured_peers`, the members that a node would not contact after losing its disk."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ ONE_OF_THREE = make_config()
         (ONE_OF_THREE, ["n1", "n2", "n4"], []),
     ],
 )
-def test_members_are_never_asked_by_a_node_that_knows_only_itself(
+def test_peers_are_unconfigured_only_if_the_node_lists_just_itself(
     config: Config, members: list[str], others: list[str]
 ) -> None:
-    """They go by their nodes' names. One that it would ask tells it of the others."""
+    """One configured peer is enough, because it reports the other members."""
     assert unconfigured_peers(config, members) == others

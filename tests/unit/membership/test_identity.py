@@ -1,4 +1,4 @@
-"""Which member a data directory is, from its first start on."""
+"""Tests of how a data directory gets and keeps its member identity."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SEGMENT_SIZE_BYTES = 64 * 1024
 
 
 def make_config(name: str = "n1", cluster_id: str = "unit", shards: int = 2) -> Config:
-    """One of two nodes."""
+    """Return the configuration of one node of a two-node cluster."""
     members = {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7401"}
     return Config(
         security=Security(allow_insecure=True),
@@ -35,36 +35,36 @@ def make_config(name: str = "n1", cluster_id: str = "unit", shards: int = 2) -> 
 
 
 class Directory:
-    """A data directory, and its starts."""
+    """A simulated data directory on which a node can be started repeatedly."""
 
     def __init__(self) -> None:
         self.disk = SimulatedDisk(random.Random(1))
         self._uids = itertools.count(1)
-        self._marks = itertools.count(1)
+        self._boot_ids = itertools.count(1)
 
     def open(self) -> tuple[Wal, Recovered]:
-        """What a start finds."""
+        """Open and replay the WAL."""
         log = Wal(self.disk, SEGMENT_SIZE_BYTES)
         return log, replay(log.recover())
 
     def start(
         self, given: ClusterMap | None = None, config: Config | None = None
     ) -> tuple[ClusterMap, Identity]:
-        """As `kvnode.node` does; then the machine crashes: what was not synced is gone."""
+        """Run the identity steps of a node's startup, then crash the disk so that unsynced data is lost."""
         config = config or make_config()
         (log, recovered) = self.open()
         try:
             cluster_map = load_cluster_map(
                 config, recovered, given, log, self.disk, lambda: f"n1-disk{next(self._uids)}"
             )
-            return cluster_map, next_incarnation(config, recovered, cluster_map, log, next(self._marks))
+            return cluster_map, next_incarnation(config, recovered, cluster_map, log, next(self._boot_ids))
         finally:
             self.disk.crash()
             self.disk.restart()
 
 
-def test_new_directory_keeps_its_id_until_a_cluster_takes_it_in() -> None:
-    """However often it is started meanwhile: the cluster may have admitted it already."""
+def test_new_directory_keeps_its_uid_until_it_joins() -> None:
+    """The cluster may already have admitted the uid before the node restarts."""
     directory = Directory()
     for _ in range(2):
         with pytest.raises(NoCluster) as new:
@@ -74,8 +74,8 @@ def test_new_directory_keeps_its_id_until_a_cluster_takes_it_in() -> None:
     assert (identity.uid, identity.node, identity.incarnation, identity.marks) == ("n1-disk1", "n1", 1, (1,))
 
 
-def test_map_that_a_directory_has_counts_and_not_the_one_that_is_given() -> None:
-    """The first is written down, with the level that it needs; from then on nobody is asked."""
+def test_stored_cluster_map_takes_precedence_over_the_given_one() -> None:
+    """The first map is persisted together with the data format version that it requires."""
     directory = Directory()
     first = founded(make_config())
     assert directory.start(first)[0] == first
@@ -86,16 +86,16 @@ def test_map_that_a_directory_has_counts_and_not_the_one_that_is_given() -> None
     )
 
 
-def test_directory_is_the_member_that_the_map_says() -> None:
-    """A node whose disk was replaced has a new name, for ever; each start is a life with a mark of its own."""
+def test_member_name_comes_from_the_cluster_map() -> None:
+    """A replaced node keeps its new name, and each start has a new incarnation and boot id."""
     directory = Directory()
     cluster_map = founded(make_config())
     cluster_map.members.add(name="n1~2", address="10.0.0.1:7401", uid="n1-disk1")
     cluster_map.members[0].uid = "lost"
-    lives = [directory.start(cluster_map)[1] for _ in range(KEPT + 2)]
-    assert {identity.node for identity in lives} == {"n1~2"}
-    assert [identity.incarnation for identity in lives] == list(range(1, KEPT + 3))
-    assert lives[-1].marks == tuple(range(3, KEPT + 3))
+    identities = [directory.start(cluster_map)[1] for _ in range(KEPT + 2)]
+    assert {identity.node for identity in identities} == {"n1~2"}
+    assert [identity.incarnation for identity in identities] == list(range(1, KEPT + 3))
+    assert identities[-1].marks == tuple(range(3, KEPT + 3))
 
 
 @pytest.mark.parametrize(
@@ -106,8 +106,8 @@ def test_directory_is_the_member_that_the_map_says() -> None:
         (make_config(shards=4), "is of number of shards 2, the configuration says 4"),
     ],
 )
-def test_directory_of_somebody_else_is_refused(config: Config, words: str) -> None:
-    """Before anything is written into it."""
+def test_directory_that_does_not_match_the_configuration_is_rejected(config: Config, words: str) -> None:
+    """The rejected start writes nothing to the directory."""
     directory = Directory()
     directory.start(founded(make_config()))
     with pytest.raises(WrongCluster, match=words):
@@ -115,8 +115,8 @@ def test_directory_of_somebody_else_is_refused(config: Config, words: str) -> No
     assert directory.start()[1].incarnation == 2
 
 
-def test_directory_of_a_member_without_a_map_cannot_be_used() -> None:
-    """It has data, and must not be taken for an empty one."""
+def test_member_directory_without_a_cluster_map_is_unusable() -> None:
+    """The directory has data, so it must not be treated as empty."""
     directory = Directory()
     log, _ = directory.open()
     log.write([NodeRecord(IDENTITY_RECORD, Identity("unit", "n1", "old", 7, 2).encode())])

@@ -1,4 +1,4 @@
-"""Who tells whom of the cluster's map."""
+"""Tests of how `ClusterMapController` learns new cluster maps and tracks nodes that wait to join."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ MAP = found(
 
 
 def without(name: str) -> ClusterMap:
-    """The next map: that member has been removed."""
-    following = successor(MAP)
-    kept = [member for member in following.members if member.name != name]
-    del following.members[:]
-    following.members.extend(kept)
-    return following
+    """Return the successor of `MAP` with member `name` removed."""
+    next_map = successor(MAP)
+    kept = [member for member in next_map.members if member.name != name]
+    del next_map.members[:]
+    next_map.members.extend(kept)
+    return next_map
 
 
 class Peers:
-    """The other nodes, as a transport: each answers with the map that it knows."""
+    """A fake transport whose peers respond to an introduction with their cluster map."""
 
     def __init__(self) -> None:
         self.maps = dict.fromkeys(("n1", "n2"), MAP)
@@ -43,21 +43,20 @@ class Peers:
     async def call(
         self, to: str, request: members_pb2.IntroduceRequest, timeout: float
     ) -> members_pb2.IntroduceResponse:
-        """An introduction."""
         response = members_pb2.IntroduceResponse(map=self.maps[to])
         response.message.from_node = to
         return response
 
 
-def keeper_of_n3(peers: Peers, followed: list[int], refusing: Collection[str] = ()) -> ClusterMapController:
-    """Of a node without a replica of shard 0; `followed`: the epochs that it has followed."""
+def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] = ()) -> ClusterMapController:
+    """Return the controller of n3, which does not host shard 0. It appends adopted epochs to `epochs`."""
     loop = asyncio.get_running_loop()
     driver = SimpleNamespace(loop=loop, fatal=None, write_node_record=lambda record: loop.create_future())
-    envelopes = SimpleNamespace(me="n3", lives=SimpleNamespace(forget_others=lambda uids: None))
+    headers = SimpleNamespace(me="n3", lives=SimpleNamespace(forget_others=lambda uids: None))
     stubs: dict[str, Any] = {
         "driver": driver,
         "local": SimpleNamespace(replicas={}),
-        "headers": envelopes,
+        "headers": headers,
         "transport": peers,
     }
     unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_level"))
@@ -65,39 +64,43 @@ def keeper_of_n3(peers: Peers, followed: list[int], refusing: Collection[str] = 
         MAP,
         "",
         refusing=lambda: refusing,
-        on_map=lambda known: followed.append(known.epoch),
+        on_map=lambda known: epochs.append(known.epoch),
         **stubs,
         **unused,
     )
 
 
 @in_virtual_time
-async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """n1 knows already that n3 is no member, refuses it, and dies; n2 does not know it yet when it is asked first."""
+async def test_removed_member_asks_again_when_another_peer_rejects_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """n1 rejects n3 and dies. n2 learns of the removal only after n3 has first asked it for the map."""
     monkeypatch.setattr(controller, "TELL_PAUSE", 0.0)
     peers = Peers()
-    followed = list[int]()
+    epochs = list[int]()
     refusing = ["n1"]
-    keeper = keeper_of_n3(peers, followed, refusing)
-    keeper.tick()
+    map_controller = controller_of_n3(peers, epochs, refusing)
+    map_controller.tick()
     await asyncio.sleep(0.01)
     peers.maps["n2"] = without("n3")
     refusing.append("n2")
-    keeper.tick()
+    map_controller.tick()
     await asyncio.sleep(0.01)
-    await keeper.stop()
-    assert followed == [MAP.epoch + 1]
+    await map_controller.stop()
+    assert epochs == [MAP.epoch + 1]
 
 
-async def test_node_that_was_taken_in_and_removed_at_once_does_not_wait_again() -> None:
-    """Also where nobody has looked at those who wait in between."""
-    keeper = keeper_of_n3(Peers(), [])
-    await keeper.on_introduce(members_pb2.IntroduceRequest(message={"from_node": "n4", "from_uid": "uid-n4"}))
-    assert list(keeper.waiting()) == ["n4"]
-    taken_in = successor(MAP)
-    taken_in.members.add(name="n4", uid="uid-n4")
-    removed = successor(taken_in)
+async def test_node_that_joined_and_was_removed_is_no_longer_waiting() -> None:
+    """The list of waiting nodes is not read between the two maps."""
+    map_controller = controller_of_n3(Peers(), [])
+    await map_controller.on_introduce(
+        members_pb2.IntroduceRequest(message={"from_node": "n4", "from_uid": "uid-n4"})
+    )
+    assert list(map_controller.waiting()) == ["n4"]
+    joined = successor(MAP)
+    joined.members.add(name="n4", uid="uid-n4")
+    removed = successor(joined)
     del removed.members[-1]
-    keeper.adopt(taken_in)
-    keeper.adopt(removed)
-    assert not keeper.waiting()
+    map_controller.adopt(joined)
+    map_controller.adopt(removed)
+    assert not map_controller.waiting()

@@ -1,4 +1,4 @@
-"""An empty node: who founds a cluster, and when, and what the others wait for. Virtual time, no processes."""
+"""Tests of how empty nodes bootstrap a new cluster or wait to join one, in virtual time."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.support.cluster_map import HISTORY, founded
 
 MEMBERS = {name: f"10.0.0.{name[1]}:7401" for name in ("n1", "n2", "n3")}
 LONG: float = 60.0
-"""Virtual seconds, in which a node asks more than a hundred times."""
+"""Virtual seconds in which a node polls its peers more than a hundred times."""
 
 
 def make_config(name: str, shards: int = 4, cluster_id: str = "unit") -> Config:
-    """One of three."""
+    """Return the configuration of one node of a three-node cluster."""
     return Config(
         security=Security(allow_insecure=True),
         node=NodeConfig(name=name, listen=MEMBERS[name], data_dir="nowhere"),
@@ -35,50 +35,55 @@ def make_config(name: str, shards: int = 4, cluster_id: str = "unit") -> Config:
 
 
 class Hosts:
-    """Who answers at the members' addresses, and the empty nodes that ask them."""
+    """A fake network of empty nodes and established members, which also serves as their transport."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
-        self.answering: dict[str, Callable[[Any], Awaitable[Any]]] = {}
-        """Nobody listens at the others' addresses."""
+        self.handlers: dict[str, Callable[[Any], Awaitable[Any]]] = {}
+        """The request handler of each running node. Calls to other nodes are refused."""
         self.founded = 0
-        self.says: dict[str, asyncio.Queue[str]] = {name: asyncio.Queue() for name in MEMBERS}
-        """What each one waits for, when that changes."""
+        self.wait_reasons: dict[str, asyncio.Queue[str]] = {name: asyncio.Queue() for name in MEMBERS}
+        """The messages in which each node reports what it is waiting for."""
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
-        """See `Transport`; every message arrives as its bytes."""
-        if to not in self.answering:
+        """Deliver a serialized copy of the request and return a copy of the response."""
+        if to not in self.handlers:
             raise PeerUnreachable(f"{to} refused", refused=True)
-        answer = await self.answering[to](type(request).FromString(request.SerializeToString()))
+        answer = await self.handlers[to](type(request).FromString(request.SerializeToString()))
         return type(answer).FromString(answer.SerializeToString())
 
-    def _new_history(self) -> int:
+    def _new_generation(self) -> int:
         self.founded += 1
         return HISTORY
 
     def start(self, config: Config) -> asyncio.Task[ClusterMap]:
-        """An empty node, which answers others while it asks; its first data directory, as `founded` names it."""
+        """Start an empty node with the directory uid that `founded` expects."""
         name = config.node.name
         transport: Any = self
-        newcomer = Bootstrapper(
-            config, f"{name}-disk1", transport, self.loop, self._new_history, self.says[name].put_nowait
+        bootstrapper = Bootstrapper(
+            config,
+            f"{name}-disk1",
+            transport,
+            self.loop,
+            self._new_generation,
+            self.wait_reasons[name].put_nowait,
         )
-        self.answering[name] = newcomer.handle
-        return self.loop.create_task(newcomer.run(), name=name)
+        self.handlers[name] = bootstrapper.handle
+        return self.loop.create_task(bootstrapper.run(), name=name)
 
-    def has(self, name: str, cluster_map: ClusterMap, cluster_id: str = "unit") -> None:
-        """From now on that node is a member, and tells everybody this map."""
+    def set_member(self, name: str, cluster_map: ClusterMap, cluster_id: str = "unit") -> None:
+        """Make `name` an established member that responds with `cluster_map`."""
 
-        async def tell(request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
+        async def respond(request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
             return members_pb2.IntroduceResponse(
                 message=message_pb2.Message(cluster_id=cluster_id), map=cluster_map
             )
 
-        self.answering[name] = tell
+        self.handlers[name] = respond
 
 
 def on_hosts(test: Callable[[Hosts], Awaitable[None]]) -> Callable[[], None]:
-    """A test in virtual time."""
+    """Run a test in virtual time with a new `Hosts`."""
 
     @functools.wraps(test)
     def in_virtual_time() -> None:
@@ -92,123 +97,123 @@ def on_hosts(test: Callable[[Hosts], Awaitable[None]]) -> Callable[[], None]:
 
 
 def without(name: str, epoch: int = 5) -> ClusterMap:
-    """The map of a cluster that never had that node."""
-    cluster_map = founded(make_config("n1"), [one for one in MEMBERS if one != name])
+    """Return the map of a cluster that never had member `name`."""
+    cluster_map = founded(make_config("n1"), [each for each in MEMBERS if each != name])
     cluster_map.epoch = epoch
     return cluster_map
 
 
 @on_hosts
-async def test_empty_nodes_that_are_all_there_found_one_cluster(hosts: Hosts) -> None:
-    """The first by name makes the map, once; the others get it from there."""
+async def test_empty_nodes_bootstrap_exactly_one_cluster(hosts: Hosts) -> None:
+    """The node with the lowest name creates the map, and the others fetch it from that node."""
     starting = {name: hosts.start(make_config(name)) for name in ("n3", "n2", "n1")}
     first = await starting["n1"]
     assert first == founded(make_config("n1"))
     assert not starting["n2"].done()
     assert not starting["n3"].done()
-    hosts.has("n1", first)
+    hosts.set_member("n1", first)
     assert [await starting["n2"], await starting["n3"]] == [first, first]
     assert hosts.founded == 1
 
 
 @on_hosts
-async def test_empty_nodes_wait_as_long_as_one_of_them_is_silent(hosts: Hosts) -> None:
-    """It may be the one that has the data. Its name and its start are what the others say."""
+async def test_empty_nodes_wait_while_a_peer_is_unreachable(hosts: Hosts) -> None:
+    """The unreachable peer might have the data of an existing cluster."""
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
-    why = await hosts.says["n1"].get()
+    reason = await hosts.wait_reasons["n1"].get()
     assert (
         "n3 does not answer (n3: nobody listens there). Start n3; or, if this cluster is not new, the nodes that"
-        in why
+        in reason
     )
     await asyncio.sleep(LONG)
-    assert not any(one.done() for one in starting)
-    assert hosts.says["n1"].empty(), "it is said once"
+    assert not any(each.done() for each in starting)
+    assert hosts.wait_reasons["n1"].empty(), "the reason must be reported only once"
     hosts.start(make_config("n3"))
     assert await starting[0] == founded(make_config("n1"))
 
 
 @on_hosts
-async def test_empty_nodes_beside_one_that_knows_the_cluster_found_none(hosts: Hosts) -> None:
-    """Invariant 22: two that lost their disks are a majority, and decide nothing."""
+async def test_empty_nodes_do_not_bootstrap_if_a_peer_knows_the_cluster(hosts: Hosts) -> None:
+    """Two nodes that lost their disks form a majority, but must not decide anything (invariant 22)."""
     before = founded(make_config("n1"))
     for member in before.members[:2]:
         member.uid = "lost"
-    hosts.has("n3", before)
+    hosts.set_member("n3", before)
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     for name in ("n1", "n2"):
-        assert (await hosts.says[name].get()).endswith(f"If the other one is lost: kvctl node replace {name}")
+        assert (await hosts.wait_reasons[name].get()).endswith(
+            f"If the other one is lost: kvctl node replace {name}"
+        )
     await asyncio.sleep(LONG)
-    assert not any(one.done() for one in starting)
+    assert not any(each.done() for each in starting)
     assert hosts.founded == 0
 
 
 @on_hosts
-async def test_stranger_waits_to_be_added_and_then_starts(hosts: Hosts) -> None:
-    """It says the command, with its address. One member that knows of it is enough, if it knows more than the others."""
-    hosts.has("n1", without("n3"))
+async def test_unknown_node_waits_to_be_added(hosts: Hosts) -> None:
+    """The node prints the command that adds it, and joins as soon as one member has the newer map."""
+    hosts.set_member("n1", without("n3"))
     starting = hosts.start(make_config("n3"))
-    assert (await hosts.says["n3"].get()).endswith("kvctl node add n3=10.0.0.3:7401")
+    assert (await hosts.wait_reasons["n3"].get()).endswith("kvctl node add n3=10.0.0.3:7401")
     assert not starting.done()
     added = successor(without("n3"))
     added.members.add(name="n3", address=MEMBERS["n3"], uid="n3-disk1")
-    hosts.has("n2", added)
+    hosts.set_member("n2", added)
     assert await starting == added
 
 
 @on_hosts
 async def test_invited_node_waits_until_it_is_admitted(hosts: Hosts) -> None:
-    """The cluster expects it, and does not know its data directory yet: nobody has to be told to replace anything."""
+    """The cluster expects the node but does not know its uid yet, so no replacement is suggested."""
     invited = without("n3")
     invited.members.add(name="n3", address=MEMBERS["n3"])
-    hosts.has("n1", invited)
+    hosts.set_member("n1", invited)
     starting = hosts.start(make_config("n3"))
-    assert "replace" not in await hosts.says["n3"].get()
+    assert "replace" not in await hosts.wait_reasons["n3"].get()
     admitted = successor(invited)
     admitted.members[-1].uid = "n3-disk1"
-    hosts.has("n1", admitted)
+    hosts.set_member("n1", admitted)
     assert await starting == admitted
 
 
 @on_hosts
-async def test_nodes_with_different_plans_found_nothing(hosts: Hosts) -> None:
-    """Each says what the other one has."""
+async def test_nodes_with_different_settings_do_not_bootstrap(hosts: Hosts) -> None:
+    """Each node reports the other's settings and its own."""
     starting = [hosts.start(make_config(name, shards)) for name, shards in (("n1", 4), ("n2", 4), ("n3", 16))]
     for name, other, theirs, ours in (("n1", "n3", 16, 4), ("n3", "n1", 4, 16)):
-        why = await hosts.says[name].get()
-        assert why.startswith(f"{other} would found another cluster: it has ")
-        assert why.index(f"{theirs} shards") < why.index(f"{ours} shards")
+        reason = await hosts.wait_reasons[name].get()
+        assert reason.startswith(f"{other} would found another cluster: it has ")
+        assert reason.index(f"{theirs} shards") < reason.index(f"{ours} shards")
     await asyncio.sleep(LONG)
-    assert not any(one.done() for one in starting)
+    assert not any(each.done() for each in starting)
 
 
 @pytest.mark.parametrize("has_data", [False, True])
-def test_node_of_another_cluster_counts_as_one_that_does_not_answer(has_data: bool) -> None:
-    """Empty or not: it is never founded with, nor joined."""
+def test_node_of_another_cluster_counts_as_unreachable(has_data: bool) -> None:
 
     @on_hosts
     async def test(hosts: Hosts) -> None:
         starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
         if has_data:
-            hosts.has("n3", founded(make_config("n1")), "play")
+            hosts.set_member("n3", founded(make_config("n1")), "play")
         else:
             hosts.start(make_config("n3", cluster_id="play"))
-        assert "n3 does not answer (n3: " in (why := await hosts.says["n1"].get())
-        assert "cluster play" in why
-        assert not any(one.done() for one in starting)
+        assert "n3 does not answer (n3: " in (reason := await hosts.wait_reasons["n1"].get())
+        assert "cluster play" in reason
+        assert not any(each.done() for each in starting)
 
     test()
 
 
 @on_hosts
-async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
-    """As a node that is starting does."""
+async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
 
     async def refuse(request: Any) -> Any:
         raise Unavailable("this node is starting")
 
-    hosts.answering["n2"] = refuse
+    hosts.handlers["n2"] = refuse
     hosts.start(make_config("n1"))
-    assert "n2, n3 do not answer (n2: this node is starting)" in await hosts.says["n1"].get()
+    assert "n2, n3 do not answer (n2: this node is starting)" in await hosts.wait_reasons["n1"].get()
 
 
 @pytest.mark.parametrize(
@@ -223,14 +228,15 @@ async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
         ),
     ],
 )
-def test_node_that_does_not_fit_into_its_cluster_ends(shards: int, cluster_level: int, words: str) -> None:
-    """Waiting would not help."""
+def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
+    shards: int, cluster_level: int, words: str
+) -> None:
 
     @on_hosts
     async def test(hosts: Hosts) -> None:
         known = founded(make_config("n1"))
         known.level = cluster_level
-        hosts.has("n1", known)
+        hosts.set_member("n1", known)
         with pytest.raises(WrongCluster) as refused:
             await hosts.start(make_config("n3", shards))
         assert words in refused.value.message
@@ -239,9 +245,8 @@ def test_node_that_does_not_fit_into_its_cluster_ends(shards: int, cluster_level
 
 
 @on_hosts
-async def test_empty_node_refuses_who_asks_for_another_cluster(hosts: Hosts) -> None:
-    """So that it is not taken for one of theirs."""
+async def test_empty_node_rejects_introduction_from_another_cluster(hosts: Hosts) -> None:
     hosts.start(make_config("n1"))
     request = members_pb2.IntroduceRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
     with pytest.raises(KvnodeError, match="n1 is for cluster unit, not for play"):
-        await hosts.answering["n1"](request)
+        await hosts.handlers["n1"](request)

@@ -1,4 +1,4 @@
-"""What is not a request leaves traces too: each with its cause, how long it took, and links to the requests it is about."""
+"""Tests of the spans for background work: elections, disk stalls, snapshots and eventual writes."""
 
 from __future__ import annotations
 
@@ -23,22 +23,22 @@ TRACE = "0af7651916cd43dd8448eb211c80319c"
 SPAN = "b7ad6b7169203331"
 SAMPLED = f"00-{TRACE}-{SPAN}-01"
 RECOVERED = 4
-"""What the log had at the start."""
+"""The last log index when the node started."""
 
 
-class World:
-    """Episodes of node n1, which leads shard 3; the observer's clock and the wall clock are set."""
+class Harness:
+    """The `BackgroundTracer` of n1, which hosts shard 3, with manual monotonic and wall clocks."""
 
     def __init__(self, **settings: Any) -> None:
         self.now = 50.0
         self.wall_ms = 1_000_000
         self.tracing = Tracing(Settings(**settings), "n1")
-        self.observer = Telemetry(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
+        self.telemetry = Telemetry(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
         replica = SimpleNamespace(
             is_leader=False, raft=SimpleNamespace(log=SimpleNamespace(last_index=RECOVERED))
         )
         self.driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), replicas={3: replica})
-        self.episodes = BackgroundTracer("n1", self.observer, self.driver.loop, self.driver.replicas)
+        self.tracer = BackgroundTracer("n1", self.telemetry, self.driver.loop, self.driver.replicas)
 
     def spans(self) -> list[dict[str, Any]]:
         return [
@@ -56,18 +56,17 @@ class World:
 
 
 def write(node: str = "n1", traceparent: str = "") -> replication_pb2.EventualWrite:
-    """Accepted 250 ms ago."""
+    """Return an eventual write that was accepted 250 ms ago."""
     return replication_pb2.EventualWrite(
         node=node, sequence=1, hlc=(1_000_000 - 250) << 16, traceparent=traceparent
     )
 
 
-async def test_leadership_is_an_election_of_the_time_without_a_leader() -> None:
-    """From the last word of the leader before, with the cause."""
-    world = World()
-    now = world.driver.loop.time()
+async def test_election_span_covers_the_time_without_a_leader() -> None:
+    harness = Harness()
+    now = harness.driver.loop.time()
     cause = cluster_pb2.LEADERSHIP_CAUSE_NODE_FAILED
-    world.episodes.on_leadership(
+    harness.tracer.on_leadership(
         3,
         Leadership(
             term=7,
@@ -78,55 +77,52 @@ async def test_leadership_is_an_election_of_the_time_without_a_leader() -> None:
             cause=cause,
         ),
     )
-    (span,) = world.spans()
+    (span,) = harness.spans()
     assert (span["name"], span["ms"], span["kvnode.term"]) == ("kvnode.election", 1200, "7")
     assert (span["kvnode.leader"], span["kvnode.leader.previous"]) == ("n1", "n2")
     assert span["kvnode.cause"] == "the leader before was FAILED"
 
 
-async def test_disk_stall_and_snapshots_say_how_long_and_why() -> None:
-    """They end now."""
-    world = World()
-    world.episodes.on_disk_moves_again(2.0)
-    world.episodes.on_snapshot_sent(3, "n2", 900, False, 0.5)
-    world.episodes.on_snapshot_installed(3, "n3", 900, 0.25)
-    found = [(span["name"], span["ms"]) for span in world.spans()]
+async def test_disk_stall_and_snapshot_spans_have_duration_and_cause() -> None:
+    harness = Harness()
+    harness.tracer.on_disk_moves_again(2.0)
+    harness.tracer.on_snapshot_sent(3, "n2", 900, False, 0.5)
+    harness.tracer.on_snapshot_installed(3, "n3", 900, 0.25)
+    found = [(span["name"], span["ms"]) for span in harness.spans()]
     assert found == [
         ("kvnode.disk_stall", 2000),
         ("kvnode.snapshot.send", 500),
         ("kvnode.snapshot.install", 250),
     ]
-    assert all(span["kvnode.cause"] for span in world.spans())
+    assert all(span["kvnode.cause"] for span in harness.spans())
 
 
-async def test_eventual_write_of_a_sampled_request_is_linked_when_it_gets_its_place() -> None:
-    """On every node its apply, from its acceptance on; on the leader how it came into the log, too."""
-    world = World()
+async def test_applied_eventual_write_links_to_its_sampled_request() -> None:
+    """Every node records an apply span, and the leader also records a sequencing span."""
+    harness = Harness()
     settled = [Settled(write_of(write("n2", SAMPLED)), 40, None)]
-    world.episodes.on_settled(3, settled)
-    (span,) = world.spans()
+    harness.tracer.on_settled(3, settled)
+    (span,) = harness.spans()
     assert (span["name"], span["ms"], span["links"]) == ("kvnode.eventual.apply", 250, [SPAN])
     assert (span["kvnode.outcome"], span["kvnode.revision"]) == ("applied", "40")
 
-    world.driver.replicas[3].is_leader = True
-    world.observer.times.on_submit(1, [(3, 41, 0)])
-    world.now += 0.02
-    world.episodes.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), 41, None)])
-    assert [(span["name"], span["ms"]) for span in world.spans()[1:]] == [
+    harness.driver.replicas[3].is_leader = True
+    harness.telemetry.times.on_submit(1, [(3, 41, 0)])
+    harness.now += 0.02
+    harness.tracer.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), 41, None)])
+    assert [(span["name"], span["ms"]) for span in harness.spans()[1:]] == [
         ("kvnode.eventual.sequence", 20),
         ("kvnode.eventual.apply", 250),
     ]
 
 
 @pytest.mark.parametrize(("origin", "traces"), [("n1", 1), ("n2", 0)])
-async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_it(
-    origin: str, traces: int
-) -> None:
-    """Sampled or not: its caller was told that it was taken. Other nodes need not say it again."""
-    world = World()
+async def test_superseded_write_is_traced_on_its_origin_even_if_not_sampled(origin: str, traces: int) -> None:
+    """The origin acknowledged the write to the client. Other nodes do not repeat the span."""
+    harness = Harness()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    world.episodes.on_settled(3, [Settled(write_of(write(origin)), 40, superseded)])
-    spans = world.spans()
+    harness.tracer.on_settled(3, [Settled(write_of(write(origin)), 40, superseded)])
+    spans = harness.spans()
     assert len(spans) == traces
     for span in spans:
         assert (span["kvnode.outcome"], span["kvnode.sampled_by"], span["kvnode.superseded.by"]) == (
@@ -137,37 +133,36 @@ async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_
         assert span["kvnode.cause"] == "SUPERSEDED_REASON_STRONG_WRITE"
 
 
-async def test_writes_that_a_restart_applies_again_leave_no_second_trace() -> None:
-    """Their age would be the time that the node was down."""
-    world = World()
+async def test_writes_replayed_after_a_restart_are_not_traced_again() -> None:
+    """Their spans would include the node's downtime."""
+    harness = Harness()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1)
-    world.episodes.on_settled(
+    harness.tracer.on_settled(
         3,
         [
             Settled(write_of(write("n2", SAMPLED)), RECOVERED - 1, None),
             Settled(write_of(write()), RECOVERED, superseded),
         ],
     )
-    assert world.spans() == []
-    world.episodes.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED + 1, None)])
-    assert len(world.spans()) == 1
+    assert harness.spans() == []
+    harness.tracer.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED + 1, None)])
+    assert len(harness.spans()) == 1
 
 
-async def test_superseded_writes_in_a_flood_leave_a_bounded_number_of_traces() -> None:
-    """As do requests that nobody sampled."""
-    world = World(tail_samples_per_s_max=5)
+async def test_spans_of_superseded_writes_are_rate_limited() -> None:
+    harness = Harness(tail_samples_per_s_max=5)
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    world.episodes.on_settled(3, [Settled(write_of(write()), 40, superseded)] * 100)
-    assert len(world.spans()) == 5
+    harness.tracer.on_settled(3, [Settled(write_of(write()), 40, superseded)] * 100)
+    assert len(harness.spans()) == 5
 
 
-async def test_replication_of_sampled_writes_is_linked_to_all_of_them() -> None:
-    """One trace for the batch; nothing where nobody asked."""
-    world = World()
-    world.episodes.on_replicated("n2", [write()], 49.0)
-    assert world.spans() == []
-    world.episodes.on_replicated(
+async def test_replication_span_links_to_every_sampled_write() -> None:
+    """A batch without sampled writes gets no span."""
+    harness = Harness()
+    harness.tracer.on_replicated("n2", [write()], 49.0)
+    assert harness.spans() == []
+    harness.tracer.on_replicated(
         "n2", [write(traceparent=SAMPLED), write(), write(traceparent=SAMPLED)], 49.9
     )
-    (span,) = world.spans()
+    (span,) = harness.spans()
     assert (span["name"], span["ms"], span["links"]) == ("kvnode.eventual.replicate", 100, [SPAN, SPAN])

@@ -1,4 +1,4 @@
-"""Log lines: what they hold, what they survive, what they cost when they are off."""
+"""Tests of structured logging: formats, levels, trace ids and output to the systemd journal."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def lines(stream: io.BytesIO) -> list[dict[str, Any]]:
     return [json.loads(line) for line in stream.getvalue().decode().splitlines()]
 
 
-def test_logger_with_bound_values_writes_one_json_object_a_line() -> None:
-    """Timestamp, level, node and event come first; what is bound and what is said follow."""
+def test_logger_writes_one_json_object_per_line() -> None:
+    """Timestamp, level, node and event come first, followed by the other fields."""
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     get_logger("raft").bind(shard=3).info("became leader", term=7)
@@ -59,8 +59,8 @@ def test_logger_with_bound_values_writes_one_json_object_a_line() -> None:
     }
 
 
-def test_logger_below_its_level_writes_nothing() -> None:
-    """The level filters both structlog's and the standard library's loggers."""
+def test_messages_below_the_level_are_dropped() -> None:
+    """The level applies to both structlog and standard library loggers."""
     stream = io.BytesIO()
     configure_logging(Log(level="warning"), node="n1", stream=stream)
     get_logger("raft").info("not said")
@@ -68,8 +68,8 @@ def test_logger_below_its_level_writes_nothing() -> None:
     assert stream.getvalue() == b""
 
 
-def test_logger_within_a_trace_adds_its_ids() -> None:
-    """Lines of one request can be joined over all nodes, though it is not sampled."""
+def test_log_lines_inside_a_trace_carry_its_ids() -> None:
+    """The ids correlate a request's lines across nodes even if the trace is not sampled."""
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     span = span_context_of(f"00-{TRACE}-{SPAN}-00")
@@ -86,8 +86,7 @@ def test_logger_within_a_trace_adds_its_ids() -> None:
     assert not trace.get_current_span().get_span_context().is_valid
 
 
-def test_logger_given_what_json_lacks_writes_it_as_text() -> None:
-    """Keys are bytes, and not always text; a set is written in order; nothing raises."""
+def test_values_without_a_json_type_are_converted() -> None:
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     get_logger("kv").info("odd", key=b"\xffa", names={"b", "a"}, error=ValueError("x"), surrogate="\udc80")
@@ -95,8 +94,7 @@ def test_logger_given_what_json_lacks_writes_it_as_text() -> None:
     assert (line["key"], line["names"], line["error"]) == ("\\xffa", ["a", "b"], "x")
 
 
-def test_standard_library_records_go_the_same_way() -> None:
-    """What grpc, asyncio and warnings say is JSON too, with a traceback in one line."""
+def test_standard_library_records_are_written_as_json() -> None:
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     logging.getLogger("asyncio").warning("slow callback: %d ms", 120)
@@ -118,7 +116,7 @@ def test_standard_library_records_go_the_same_way() -> None:
     ("message", "level"),
     [('Failed "execute_batch": (operations)', "debug"), ("Failed grpc_call_start_batch: 8", "error")],
 )
-def test_grpcio_send_to_a_client_that_has_gone_is_not_an_error(message: str, level: str) -> None:
+def test_grpcio_send_to_a_disconnected_client_is_not_an_error(message: str, level: str) -> None:
     """A client may disconnect at any moment. Only a misuse of grpcio is logged with a traceback."""
     stream = io.BytesIO()
     configure_logging(Log(level="debug"), node="n1", stream=stream)
@@ -129,8 +127,7 @@ def test_grpcio_send_to_a_client_that_has_gone_is_not_an_error(message: str, lev
     assert (line["level"], "exception" in line) == (level, level == "error")
 
 
-def test_console_format_is_for_people() -> None:
-    """One readable line, without colours where there is no terminal."""
+def test_console_format_has_no_colours_without_a_terminal() -> None:
     stream = io.BytesIO()
     configure_logging(Log(format="console"), node="n1", stream=stream)
     get_logger("raft").info("became leader", term=7)
@@ -140,16 +137,15 @@ def test_console_format_is_for_people() -> None:
     assert "\x1b" not in text
 
 
-def test_logger_whose_reader_is_gone_does_not_raise() -> None:
-    """A log that cannot be written never stops the node."""
+def test_logging_to_a_closed_stream_does_not_raise() -> None:
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     stream.close()
     get_logger("raft").error("unheard")
 
 
-def test_level_changed_later_counts_for_loggers_that_were_used_before() -> None:
-    """A reload: loggers are cached at their first use, and all must follow; down and up again."""
+def test_level_change_applies_to_existing_loggers() -> None:
+    """Loggers are cached on first use, but must follow a configuration reload."""
     stream = io.BytesIO()
     configure_logging(Log(level="info"), node="n1", stream=stream)
     log = get_logger("raft").bind(shard=3)
@@ -163,17 +159,18 @@ def test_level_changed_later_counts_for_loggers_that_were_used_before() -> None:
 
 
 class Journal:
-    """The journal's end of a node's standard output."""
+    """A socket pair that stands in for journald on a node's standard output."""
 
     def __init__(self) -> None:
         ours, self.socket = socket.socketpair()
         self.socket.settimeout(10)
         self.stream = ours.makefile("wb")
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # (the kernel's least: some lines)
+        # The kernel rounds this up to its minimum, which holds a few lines.
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)
         ours.close()
 
     def read(self) -> list[bytes]:
-        """The lines that are there, up to one that is whole."""
+        """Read until the data ends in a newline, and return the lines."""
         data = b""
         while not data.endswith(b"\n"):
             data += self.socket.recv(1 << 20)
@@ -182,7 +179,6 @@ class Journal:
 
 @pytest.fixture
 def journal() -> Iterator[Journal]:
-    """One that is connected."""
     journal = Journal()
     yield journal
     journal.stream.close()
@@ -193,8 +189,8 @@ def journal() -> Iterator[Journal]:
     ("level", "priority"),
     [("debug", b"<7>"), ("info", b"<6>"), ("warning", b"<4>"), ("error", b"<3>"), ("critical", b"<2>")],
 )
-def test_line_for_the_journal_begins_with_its_priority(journal: Journal, level: str, priority: bytes) -> None:
-    """`journalctl -p err` must find errors; the rest of the line is the same JSON."""
+def test_journal_line_starts_with_its_priority(journal: Journal, level: str, priority: bytes) -> None:
+    """`journalctl -p err` relies on the prefix."""
     configure_logging(Log(level="debug"), node="n1", stream=journal.stream, journal=True)
     getattr(get_logger("raft"), level)("said")
     (line,) = journal.read()
@@ -202,8 +198,8 @@ def test_line_for_the_journal_begins_with_its_priority(journal: Journal, level: 
     assert json.loads(line[3:])["event"] == "said"
 
 
-def test_text_of_many_lines_for_the_journal_has_its_priority_on_each(journal: Journal) -> None:
-    """For people, a traceback has lines of its own, and each is an entry of the journal."""
+def test_every_line_of_a_multiline_journal_message_has_the_priority(journal: Journal) -> None:
+    """The journal stores each line of a console traceback as a separate entry."""
     configure_logging(Log(format="console"), node="n1", stream=journal.stream, journal=True)
     get_logger("raft").error("broken", exc_info=ValueError("why"))
     lines_read = journal.read()
@@ -211,8 +207,7 @@ def test_text_of_many_lines_for_the_journal_has_its_priority_on_each(journal: Jo
     assert all(line.startswith(b"<3>") for line in lines_read)
 
 
-def test_journal_that_hangs_holds_nothing_up_and_hears_later_what_it_missed(journal: Journal) -> None:
-    """Ten thousand lines that nobody reads: all calls return, what was taken is whole, and the rest is counted."""
+def test_stalled_journal_does_not_block_and_lost_lines_are_counted(journal: Journal) -> None:
     configure_logging(Log(), node="n1", stream=journal.stream, journal=True)
     log = get_logger("raft")
     for number in range(10_000):
@@ -225,27 +220,27 @@ def test_journal_that_hangs_holds_nothing_up_and_hears_later_what_it_missed(jour
     log.info("after")
     journal.socket.settimeout(10)
     data += b"".join(line + b"\n" for line in journal.read())
-    told = [json.loads(line[3:]) for line in data.splitlines()]
-    taken = [line["number"] for line in told if line["event"] == "line"]
-    assert taken == list(range(len(taken)))
-    assert [(line["event"], line.get("lost")) for line in told[-2:]] == [
-        ("the journal lost lines", 10_000 - len(taken)),
+    entries = [json.loads(line[3:]) for line in data.splitlines()]
+    delivered = [line["number"] for line in entries if line["event"] == "line"]
+    assert delivered == list(range(len(delivered)))
+    assert [(line["event"], line.get("lost")) for line in entries[-2:]] == [
+        ("the journal lost lines", 10_000 - len(delivered)),
         ("after", None),
     ]
 
 
-def test_journal_that_is_gone_ends_nothing(journal: Journal) -> None:
-    """It is restarted, and the connection with it is broken: the node goes on in silence."""
+def test_closed_journal_does_not_raise(journal: Journal) -> None:
+    """A restart of journald can break the connection."""
     configure_logging(Log(), node="n1", stream=journal.stream, journal=True)
     journal.socket.close()
     for _ in range(3):
         get_logger("raft").info("said")
 
 
-def test_output_that_is_the_journal_is_known_by_its_file(
+def test_journal_is_detected_by_device_and_inode(
     journal: Journal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """JOURNAL_STREAM names device and inode: a child whose output goes elsewhere inherits the variable."""
+    """A child process inherits JOURNAL_STREAM even if its output goes elsewhere."""
     with (tmp_path / "other").open("wb") as other:
         status = os.fstat(journal.stream.fileno())
         monkeypatch.setenv("JOURNAL_STREAM", f"{status.st_dev}:{status.st_ino}")

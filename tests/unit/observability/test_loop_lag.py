@@ -1,4 +1,4 @@
-"""How late an event loop is, and how long the collector stops the process."""
+"""Tests of the measurement of event loop lag and garbage collection pauses."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import INTERVAL, RECENT, LoopLag
 
 
-class Timer:
-    """Of an event loop."""
+class FakeTimer:
+    """A timer handle of `FakeLoop`."""
 
     def __init__(self, after: float, callback: Callable[[], None]) -> None:
         self.after = after
@@ -22,57 +22,53 @@ class Timer:
         self.cancelled = False
 
     def cancel(self) -> None:
-        """It will not ring."""
         self.cancelled = True
 
 
-class Loop:
-    """Timers that ring when the test says so, and the clock."""
+class FakeLoop:
+    """An event loop with a manual clock and timers that the test fires."""
 
     def __init__(self) -> None:
         self.now = 1_000.0
-        self.timers: list[Timer] = []
+        self.timers: list[FakeTimer] = []
 
-    def call_later(self, after: float, callback: Callable[[], None]) -> Timer:
-        """As an event loop has it."""
-        self.timers.append(Timer(after, callback))
+    def call_later(self, after: float, callback: Callable[[], None]) -> FakeTimer:
+        self.timers.append(FakeTimer(after, callback))
         return self.timers[-1]
 
-    def ring(self, after: float) -> None:
-        """The latest timer rings now, so long after it was set."""
+    def fire(self, after: float) -> None:
+        """Advance the clock by `after` seconds and fire the latest timer."""
         self.now += after
         self.timers[-1].callback()
 
 
 @pytest.fixture
-def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
-    """With its clock in place of the machine's."""
-    made = Loop()
-    monkeypatch.setattr(loop_lag.time, "perf_counter", lambda: made.now)
-    return made
+def loop(monkeypatch: pytest.MonkeyPatch) -> FakeLoop:
+    """Return a fake loop whose clock replaces `time.perf_counter`."""
+    fake = FakeLoop()
+    monkeypatch.setattr(loop_lag.time, "perf_counter", lambda: fake.now)
+    return fake
 
 
 @pytest.fixture
-def lag(loop: Loop) -> LoopLag:
-    """Of that loop."""
+def lag(loop: FakeLoop) -> LoopLag:
     given: Any = loop
     return LoopLag(given)
 
 
-def test_lag_is_what_a_timer_rings_too_late(loop: Loop, lag: LoopLag) -> None:
-    """A timer in time is no lag, also one that rings early; one that is late counts with its lateness."""
+def test_lag_is_the_lateness_of_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
+    """A timer that fires early counts as zero lag."""
     lag.start()
-    loop.ring(INTERVAL)
-    loop.ring(INTERVAL + 0.25)
-    loop.ring(INTERVAL - 0.001)
+    loop.fire(INTERVAL)
+    loop.fire(INTERVAL + 0.25)
+    loop.fire(INTERVAL - 0.001)
     assert [timer.after for timer in loop.timers] == [INTERVAL] * 4
     assert lag.lags.count == 3
     assert lag.lags.max_us == pytest.approx(250_000, abs=1)
     assert lag.lags.min_us == 0
 
 
-def test_lag_under_way_counts_as_the_greatest(loop: Loop, lag: LoopLag) -> None:
-    """A loop that is stuck at this moment is late already."""
+def test_greatest_lag_includes_a_stall_in_progress(loop: FakeLoop, lag: LoopLag) -> None:
     lag.start()
     loop.now += INTERVAL + 3.0
     assert lag.greatest == pytest.approx(3.0)
@@ -80,17 +76,16 @@ def test_lag_under_way_counts_as_the_greatest(loop: Loop, lag: LoopLag) -> None:
     assert lag.greatest == 0.0
 
 
-def test_lag_after_stop_is_not_measured(loop: Loop, lag: LoopLag) -> None:
-    """Its timer goes with it."""
+def test_stop_cancels_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
     lag.start()
-    loop.ring(INTERVAL)
+    loop.fire(INTERVAL)
     lag.stop()
     assert [timer.cancelled for timer in loop.timers] == [False, True]
     lag.stop()
 
 
-def test_greatest_lag_of_long_ago_is_forgotten(lag: LoopLag) -> None:
-    """It is kept for one to two spans, and every lag counts in the distribution for ever."""
+def test_greatest_lag_expires_after_one_to_two_windows(lag: LoopLag) -> None:
+    """The histogram keeps every sample."""
     lag.record(0.5, RECENT)
     assert lag.greatest == 0.5
     lag.record(0.1, RECENT * 1.9)
@@ -102,8 +97,7 @@ def test_greatest_lag_of_long_ago_is_forgotten(lag: LoopLag) -> None:
     assert (lag.lags.count, lag.lags.max_us) == (4, 500_000)
 
 
-def test_full_collections_are_measured_and_small_ones_are_not() -> None:
-    """From start to stop."""
+def test_only_full_collections_are_measured() -> None:
     pauses = GcPauses()
     pauses.start()
     try:

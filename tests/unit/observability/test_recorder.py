@@ -1,4 +1,4 @@
-"""Which requests leave spans, what these are, and that histograms count every request."""
+"""Tests of the request recorder: sampling, span contents and latency histograms."""
 
 from __future__ import annotations
 
@@ -27,28 +27,28 @@ NOT_SAMPLED = f"00-{TRACE}-{PARENT}-00"
 
 @pytest.fixture(autouse=True)
 def own_context() -> Iterator[None]:
-    """Each call has a task of its own, with which its trace context ends; here it ends with the test."""
+    """Isolate each test's trace context, as a separate task does for each call in production."""
     token = attach(Context())
     yield
     detach(token)
 
 
-class Call:
-    """What a servicer is given."""
+class FakeContext:
+    """A fake servicer context."""
 
     def peer(self) -> str:
         return "ipv4:127.0.0.1:5555"
 
 
-class World:
-    """A recorder with a clock that is set; spans are made when `flush` is called."""
+class Harness:
+    """A recorder with a manual clock. `spans()` flushes the recorder and returns the exported spans."""
 
     def __init__(self, **settings: Any) -> None:
         self.now = 100.0
         self.tracing = Tracing(Settings(**{"sample_ratio": 0.0, **settings}), "n1", "127.0.0.1:7401")
-        self.observer = Telemetry(self.tracing, lambda: self.now)
-        self.observer.times.process = "n1/1"
-        self.recorder = self.observer.recorder
+        self.telemetry = Telemetry(self.tracing, lambda: self.now)
+        self.telemetry.times.process = "n1/1"
+        self.recorder = self.telemetry.recorder
         self.calls = RpcInstrumentation(self.recorder, self.tracing)
 
     def request(
@@ -74,141 +74,146 @@ def attributes(span: dict[str, Any]) -> dict[str, Any]:
     return {each["key"]: next(iter(each["value"].values())) for each in span["attributes"]}
 
 
-def kept(world: World) -> list[str]:
+def kept(harness: Harness) -> list[str]:
     return [
-        found["kvnode.sampled_by"] for found in map(attributes, world.spans()) if "kvnode.sampled_by" in found
+        found["kvnode.sampled_by"]
+        for found in map(attributes, harness.spans())
+        if "kvnode.sampled_by" in found
     ]
 
 
-def test_requests_are_kept_when_sampled_slow_or_failed() -> None:
-    """Others leave none; and a caller's mistake is not a failure."""
-    world = World(slow_ms=50)
-    world.request(0.01)
-    world.request(0.01, sampled=True)
-    world.request(0.06)
-    world.request(0.01, "NO_LEADER", "UNAVAILABLE")
-    world.request(0.01, "COMPARE_FAILED", "FAILED_PRECONDITION")
-    assert kept(world) == ["sampled", "slow", "failed"]
-    assert world.recorder.kept == {"sampled": 1, "slow": 1, "failed": 1}
+def test_sampled_slow_and_failed_requests_are_traced() -> None:
+    """A client error does not count as a failure."""
+    harness = Harness(slow_ms=50)
+    harness.request(0.01)
+    harness.request(0.01, sampled=True)
+    harness.request(0.06)
+    harness.request(0.01, "NO_LEADER", "UNAVAILABLE")
+    harness.request(0.01, "COMPARE_FAILED", "FAILED_PRECONDITION")
+    assert kept(harness) == ["sampled", "slow", "failed"]
+    assert harness.recorder.kept == {"sampled": 1, "slow": 1, "failed": 1}
 
 
-def test_requests_slower_than_the_running_p99_of_their_kind_are_kept() -> None:
-    """What is slow is learnt from the last requests of the same operation and consistency."""
-    world = World(slow_ms=0)
+def test_requests_slower_than_the_running_p99_are_traced() -> None:
+    """The threshold comes from recent requests with the same operation and consistency."""
+    harness = Harness(slow_ms=0)
     for number in range(WINDOW):
-        world.request(0.001 if number % 50 else 0.004)
-    world.request(0.003)
-    assert kept(world) == []
-    world.request(0.005)
-    assert kept(world) == ["slow"]
+        harness.request(0.001 if number % 50 else 0.004)
+    harness.request(0.003)
+    assert kept(harness) == []
+    harness.request(0.005)
+    assert kept(harness) == ["slow"]
 
 
-def test_requests_that_nobody_sampled_are_kept_only_so_often() -> None:
-    """When everything fails, spans must not make it worse; a second later there is room again."""
-    world = World(tail_samples_per_s_max=3)
+def test_tail_sampling_is_rate_limited() -> None:
+    """Tracing must not add load when every request fails."""
+    harness = Harness(tail_samples_per_s_max=3)
     for _ in range(10):
-        world.request(0.0, "NO_LEADER", "UNAVAILABLE")
-    assert (kept(world), world.recorder.unkept) == (["failed"] * 3, 7)
-    world.now += 0.4
-    world.request(0.0, "NO_LEADER", "UNAVAILABLE")
-    world.request(0.0, "NO_LEADER", "UNAVAILABLE")
-    assert len(kept(world)) == 4
+        harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
+    assert (kept(harness), harness.recorder.unkept) == (["failed"] * 3, 7)
+    harness.now += 0.4
+    harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
+    harness.request(0.0, "NO_LEADER", "UNAVAILABLE")
+    assert len(kept(harness)) == 4
 
 
-def test_histograms_and_outcomes_count_every_request() -> None:
-    """By operation, consistency and stage, kept or not."""
-    world = World()
-    world.request(0.002)
-    world.request(0.004, "NO_LEADER", "UNAVAILABLE")
-    assert {key: histogram.count for key, histogram in world.recorder.latency.items()} == {
+def test_histograms_and_outcomes_count_untraced_requests() -> None:
+    harness = Harness()
+    harness.request(0.002)
+    harness.request(0.004, "NO_LEADER", "UNAVAILABLE")
+    assert {key: histogram.count for key, histogram in harness.recorder.latency.items()} == {
         ("put", STRONG, ""): 2,
         ("put", STRONG, "admission"): 2,
     }
-    assert world.recorder.latency["put", STRONG, ""].max_us == pytest.approx(4000, abs=1)
-    assert world.recorder.outcomes == {("put", STRONG, "OK"): 1, ("put", STRONG, "NO_LEADER"): 1}
+    assert harness.recorder.latency["put", STRONG, ""].max_us == pytest.approx(4000, abs=1)
+    assert harness.recorder.outcomes == {("put", STRONG, "OK"): 1, ("put", STRONG, "NO_LEADER"): 1}
 
 
-def test_call_where_nobody_traces_has_no_random_identity() -> None:
-    """In simulations the same seed must give the same messages (invariant 16): none carries an id that was drawn here."""
-    observer = Telemetry()
-    calls = RpcInstrumentation(observer.recorder, observer.tracing)
-    timeline = calls.arrive("put", STRONG, Headers(), Call())
+def test_call_without_tracing_draws_no_random_ids() -> None:
+    """In the simulator, the same seed must produce the same messages (invariant 16)."""
+    telemetry = Telemetry()
+    calls = RpcInstrumentation(telemetry.recorder, telemetry.tracing)
+    timeline = calls.arrive("put", STRONG, Headers(), FakeContext())
     assert timeline.span is None
     assert current() is None
     calls.leave(timeline, None, Headers())
-    assert observer.recorder.outcomes == {("put", STRONG, "OK"): 1}
+    assert telemetry.recorder.outcomes == {("put", STRONG, "OK"): 1}
 
 
-def test_forwarded_request_is_an_outcome_of_its_first_node_alone() -> None:
-    """Success rates add up over nodes; its latency is told where it was served, too."""
-    world = World()
-    timeline = world.recorder.begin("put", STRONG, world.tracing.begin())
+def test_forwarded_request_counts_its_outcome_only_on_the_first_node() -> None:
+    """Outcomes can then be summed over nodes. The serving node still records the latency."""
+    harness = Harness()
+    timeline = harness.recorder.begin("put", STRONG, harness.tracing.begin())
     timeline.hops = 1
-    world.recorder.end(timeline, "NO_LEADER", "UNAVAILABLE")
-    assert world.recorder.outcomes == {}
-    assert world.recorder.latency["put", STRONG, ""].count == 1
+    harness.recorder.end(timeline, "NO_LEADER", "UNAVAILABLE")
+    assert harness.recorder.outcomes == {}
+    assert harness.recorder.latency["put", STRONG, ""].count == 1
 
 
-def test_consistency_that_nobody_knows_makes_no_series_of_its_own() -> None:
-    """Enums of proto3 are open: a caller must not choose how much this node remembers."""
-    world = World()
+def test_unknown_consistency_values_share_one_series() -> None:
+    """Proto3 enums are open, so a client could otherwise create any number of series."""
+    harness = Harness()
     for consistency in range(100, 200):
-        world.recorder.end(world.recorder.begin("put", consistency, root()))
-    assert list(world.recorder.series) == [("put", 0)]
+        harness.recorder.end(harness.recorder.begin("put", consistency, root()))
+    assert list(harness.recorder.series) == [("put", 0)]
 
 
-def test_spans_of_a_write_are_its_stages_its_followers_and_its_batch() -> None:
-    """All in one trace: stages without gaps, one append a follower, and the group commit linked to the request.
+def test_write_has_spans_for_its_stages_followers_and_wal_batch() -> None:
+    """The stages have no gaps, each follower has an append span, and the batch links to the request.
 
-    The request's own span is the last of them: exporters cut anywhere, and who reads a request shall find all of it.
+    The request's own span comes after its children. An export may be cut anywhere, and a reader that finds
+    the request must also find all of its children.
     """
-    world = World()
-    times = world.observer.times
+    harness = Harness()
+    times = harness.telemetry.times
     shard = 3
     index = 7
-    timeline = world.recorder.begin("put", STRONG, root(SAMPLED))
-    world.now += 1
+    timeline = harness.recorder.begin("put", STRONG, root(SAMPLED))
+    harness.now += 1
     timeline.enter(WAL_QUEUE)
     write = times.on_submit(1, [(shard, index, 0)])
-    world.now += 1
+    harness.now += 1
     times.on_written(write)
     for peer in ("n2", "n3"):
-        world.now += 1
+        harness.now += 1
         timing = replication_pb2.AppendTiming(
             total_us=600_000, log_queue_us=1, log_write_us=500_000, fsync_us=400_000
         )
-        times.on_append(shard, peer, index, world.now - 1, timing)
+        times.on_append(shard, peer, index, harness.now - 1, timing)
         times.on_commit(shard, index, peer)
     times.on_apply(shard, index)
     timeline.proposed(times, shard, index)
-    world.recorder.end(timeline)
-    spans = world.spans()
-    *parts, request, batch = spans
+    harness.recorder.end(timeline)
+    spans = harness.spans()
+    *children, request, batch = spans
     assert (request["name"], batch["name"]) == ("Put", "kvnode.log_batch")
-    assert [span["name"] for span in parts] == [
+    assert [span["name"] for span in children] == [
         *("admission", "wal_queue", "wal_write", "quorum", "apply", "reply"),
         *("append", "append"),
     ]
-    assert {span["parentSpanId"] for span in parts} == {request["spanId"]}
+    assert {span["parentSpanId"] for span in children} == {request["spanId"]}
     assert {span["traceId"] for span in spans[:-1]} == {request["traceId"]}
     assert [link["spanId"] for link in batch["links"]] == [request["spanId"]]
-    assert attributes(batch)["kvnode.batch.id"] == attributes(parts[2])["kvnode.batch.id"] == "n1/1/1"
-    appends = [attributes(span) for span in parts[-2:]]
-    assert [(one["kvnode.node"], one["kvnode.quorum"]) for one in appends] == [("n2", True), ("n3", False)]
+    assert attributes(batch)["kvnode.batch.id"] == attributes(children[2])["kvnode.batch.id"] == "n1/1/1"
+    appends = [attributes(span) for span in children[-2:]]
+    assert [(append["kvnode.node"], append["kvnode.quorum"]) for append in appends] == [
+        ("n2", True),
+        ("n3", False),
+    ]
     assert appends[0]["kvnode.append.network_us"] == "400000"
-    stages = parts[:6]
+    stages = children[:6]
     assert stages[0]["startTimeUnixNano"] == request["startTimeUnixNano"]
     assert stages[-1]["endTimeUnixNano"] == request["endTimeUnixNano"]
 
 
-def test_call_within_a_trace_continues_it_and_has_the_conventions_attributes() -> None:
-    """The names of OpenTelemetry's semantic conventions for RPC and databases, and no deprecated one."""
-    world = World()
+def test_call_continues_the_callers_trace_with_semantic_convention_attributes() -> None:
+    """The attributes follow OpenTelemetry's current conventions for RPC and databases."""
+    harness = Harness()
     headers = headers_of((("user-agent", "grpcurl"), ("traceparent", f"00-{TRACE}-{PARENT}-01")))
-    timeline = world.calls.arrive("put", STRONG, headers, Call())
+    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
     assert current() == timeline.span
-    world.calls.leave(timeline, None, headers)
-    (_, span) = world.spans()
+    harness.calls.leave(timeline, None, headers)
+    (_, span) = harness.spans()
     assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
         "kvapi.v1.KV/Put",
         2,
@@ -230,16 +235,16 @@ def test_call_within_a_trace_continues_it_and_has_the_conventions_attributes() -
     }
 
 
-def test_call_within_an_unsampled_trace_keeps_its_id_and_leaves_no_span() -> None:
-    """Who began the trace decides; logs can be joined all the same."""
-    world = World(sample_ratio=1.0)
+def test_call_in_an_unsampled_trace_keeps_the_trace_id_and_emits_no_span() -> None:
+    """The caller's sampling decision wins, and the id still correlates log lines."""
+    harness = Harness(sample_ratio=1.0)
     headers = Headers(traceparent=NOT_SAMPLED)
-    timeline = world.calls.arrive("put", STRONG, headers, Call())
+    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
     span = current()
     assert span is not None
     assert f"{span.trace_id:032x}" == TRACE
-    world.calls.leave(timeline, None, headers)
-    assert world.spans() == []
+    harness.calls.leave(timeline, None, headers)
+    assert harness.spans() == []
 
 
 @pytest.mark.parametrize(
@@ -250,106 +255,103 @@ def test_call_within_an_unsampled_trace_keeps_its_id_and_leaves_no_span() -> Non
         ("INTERNAL", "UNKNOWN", True),
     ],
 )
-def test_span_of_a_failed_request_is_an_error_only_if_the_server_is_to_blame(
-    outcome: str, status: str, is_error: bool
-) -> None:
-    """A caller's mistake is not an error of the server's span (semantic conventions for gRPC)."""
-    world = World()
-    world.request(0.001, outcome, status, sampled=True)
-    (_, span) = world.spans()
+def test_span_status_is_error_only_for_server_errors(outcome: str, status: str, is_error: bool) -> None:
+    """OpenTelemetry's conventions for gRPC do not count a client error against the server's span."""
+    harness = Harness()
+    harness.request(0.001, outcome, status, sampled=True)
+    (_, span) = harness.spans()
     assert (span["status"].get("code") == 2) == is_error
     assert attributes(span)["db.response.status_code"] == outcome
     assert ("error.type" in attributes(span)) == is_error
 
 
-def test_timing_is_told_to_who_asks_for_it() -> None:
-    """In the syntax of Server-Timing; nobody else pays for it."""
-    world = World()
+def test_timing_trailer_is_sent_only_on_request() -> None:
+    """The trailer uses the syntax of the Server-Timing header."""
+    harness = Harness()
     for value, expected in (
         ("1", ((("x-kvnode-timing"), "total;dur=2000.000, admission;dur=2000.000"),)),
         ("0", ()),
     ):
         headers = headers_of((("x-kvnode-timing", value),))
-        timeline = world.calls.arrive("put", STRONG, headers, Call())
-        world.now += 2
-        assert world.calls.leave(timeline, None, headers) == expected
+        timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
+        harness.now += 2
+        assert harness.calls.leave(timeline, None, headers) == expected
 
 
-def test_operation_of_a_batch_with_a_trace_of_its_own_belongs_there() -> None:
-    """Others are children of the batch."""
-    world = World()
+def test_batch_operation_with_its_own_traceparent_joins_that_trace() -> None:
+    """Operations without a traceparent are children of the batch."""
+    harness = Harness()
     headers = Headers(traceparent=f"00-{'1' * 32}-{'2' * 16}-01")
-    batch = world.calls.arrive("batch", 0, headers, Call())
+    batch = harness.calls.arrive("batch", 0, headers, FakeContext())
     for number, traceparent in enumerate((f"00-{TRACE}-{PARENT}-01", "")):
-        world.calls.end(world.calls.operation("put", STRONG, batch, traceparent, number))
-    world.calls.leave(batch, None, headers)
-    _, own, _, other, _, call = world.spans()
+        harness.calls.end(harness.calls.operation("put", STRONG, batch, traceparent, number))
+    harness.calls.leave(batch, None, headers)
+    _, own, _, other, _, call = harness.spans()
     assert (own["name"], own["kind"], own["traceId"], own["parentSpanId"]) == ("Put", 1, TRACE, PARENT)
     assert (other["traceId"], other["parentSpanId"]) == (call["traceId"], call["spanId"])
     assert [attributes(span)["kvnode.batch.index"] for span in (own, other)] == ["0", "1"]
     assert call["name"] == "kvapi.v1.KV/Batch"
 
 
-def test_part_that_another_node_works_on_is_the_parent_of_that_work() -> None:
-    """While it lasts, what is sent carries its identity; afterwards the request's again."""
-    world = World()
+def test_child_span_is_current_while_a_request_is_forwarded() -> None:
+    """The remote node's spans thereby become children of the forward stage."""
+    harness = Harness()
     headers = Headers(traceparent=f"00-{TRACE}-{PARENT}-01")
-    timeline = world.calls.arrive("put", STRONG, headers, Call())
+    timeline = harness.calls.arrive("put", STRONG, headers, FakeContext())
     with ChildSpan(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
         during = current()
     assert current() == timeline.span
-    world.calls.leave(timeline, None, headers)
-    stage = next(span for span in world.spans() if span["name"] == "forward")
+    harness.calls.leave(timeline, None, headers)
+    stage = next(span for span in harness.spans() if span["name"] == "forward")
     assert during is not None
     assert stage["spanId"] == f"{during.span_id:016x}"
     assert attributes(stage) == {"kvnode.stage": "forward", "kvnode.node": "n2"}
 
 
-def test_span_says_which_nodes_were_failed() -> None:
-    """The first thing one wants to know of a slow write."""
-    world = World()
-    world.observer.spans.failed_nodes = lambda: ["n3"]
-    world.request(0.0, sampled=True)
+def test_span_lists_the_failed_nodes() -> None:
+    harness = Harness()
+    harness.telemetry.spans.failed_nodes = lambda: ["n3"]
+    harness.request(0.0, sampled=True)
     values = next(
-        each["value"] for each in world.spans()[-1]["attributes"] if each["key"] == "kvnode.nodes.failed"
+        each["value"] for each in harness.spans()[-1]["attributes"] if each["key"] == "kvnode.nodes.failed"
     )
     assert values == {"arrayValue": {"values": [{"stringValue": "n3"}]}}
 
 
-def test_spans_of_many_requests_are_made_some_at_a_time_and_not_before_followers_could_answer() -> None:
-    """Thousands at once would hold every other request up; and who ended just now waits for slower followers' answers."""
-    world = World()
+def test_spans_are_built_in_delayed_bounded_batches() -> None:
+    """The bound keeps the event loop responsive, and the delay lets slow followers respond first."""
+    harness = Harness()
     timers = list[tuple[float, Callable[[], None]]]()
-    world.recorder._later = lambda delay, callback: timers.append((delay, callback))
+    harness.recorder._later = lambda delay, callback: timers.append((delay, callback))
     for _ in range(SPANS_AT_ONCE + 1):
-        world.request(0.0, sampled=True)
-    world.now += SPANS_AFTER_S
-    world.request(0.0, sampled=True)
+        harness.request(0.0, sampled=True)
+    harness.now += SPANS_AFTER_S
+    harness.request(0.0, sampled=True)
 
-    def ring() -> tuple[float, int]:
-        """After how long the timer rings, and how many requests have spans then."""
+    def fire() -> tuple[float, int]:
+        """Fire the only timer. Return its delay and the number of requests that have spans afterwards."""
         (delay, callback), *others = timers
         assert not others
         timers.clear()
         callback()
-        return delay, sum("kvnode.sampled_by" in (span.attributes or {}) for span in world.tracing._latest)
+        return delay, sum("kvnode.sampled_by" in (span.attributes or {}) for span in harness.tracing._latest)
 
-    assert ring() == (SPANS_AFTER_S, SPANS_AT_ONCE)
-    assert ring() == (0.0, SPANS_AT_ONCE + 1)
-    world.now += SPANS_AFTER_S
-    assert ring() == (pytest.approx(SPANS_AFTER_S), SPANS_AT_ONCE + 2)
+    assert fire() == (SPANS_AFTER_S, SPANS_AT_ONCE)
+    assert fire() == (0.0, SPANS_AT_ONCE + 1)
+    harness.now += SPANS_AFTER_S
+    assert fire() == (pytest.approx(SPANS_AFTER_S), SPANS_AT_ONCE + 2)
     assert not timers
 
 
-def test_spans_follow_the_wall_clock_when_it_is_set_and_do_not_jitter() -> None:
-    """After a night's sleep of a laptop its traces are not of last night."""
-    world = World()
+def test_span_times_follow_wall_clock_steps_but_ignore_jitter() -> None:
+    """Otherwise timestamps would be hours old after the machine resumes from suspend."""
+    harness = Harness()
     wall_ns = [1_000_000_000_000]
-    spans = Spans(world.tracing, world.observer.times, lambda: wall_ns[0])
+    spans = Spans(harness.tracing, harness.telemetry.times, lambda: wall_ns[0])
 
     def start_ns() -> int:
-        spans.episode("something", world.now, world.now, {})
-        return world.tracing._latest[-1].start_time or 0
+        spans.episode("something", harness.now, harness.now, {})
+        return harness.tracing._latest[-1].start_time or 0
 
     assert start_ns() == wall_ns[0]
     wall_ns[0] += 1_000_000

@@ -1,4 +1,4 @@
-"""Which requests the log tells of, and how often."""
+"""Tests of the log of slow and failed requests."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 
 
-class World:
-    """A node's recorder, with a clock that is set."""
+class Harness:
+    """A recorder with a manual clock."""
 
     def __init__(self, slow_ms: float = 100) -> None:
         self.now = 100.0
@@ -27,12 +27,12 @@ class World:
         self.recorder.end(timeline, outcome, outcome)
 
 
-def test_requests_that_failed_or_were_slow_leave_a_line_with_their_longest_stage() -> None:
-    """Others leave none, a caller's mistake neither."""
-    world = World()
+def test_slow_and_failed_requests_are_logged_with_their_longest_stage() -> None:
+    """Fast requests and client errors are not logged."""
+    harness = Harness()
     with capture_logs() as lines:
         for seconds, outcome in ((0.01, "OK"), (0.01, "COMPARE_FAILED"), (0.2, "OK"), (0.04, "NO_LEADER")):
-            world.request(seconds, outcome)
+            harness.request(seconds, outcome)
     slow, failed = lines
     assert (slow["event"], slow["log_level"], slow["ms"]) == ("request was slow", "info", 200.0)
     assert (failed["event"], failed["log_level"], failed["outcome"]) == (
@@ -44,17 +44,17 @@ def test_requests_that_failed_or_were_slow_leave_a_line_with_their_longest_stage
     assert (failed["longest_stage"], failed["longest_stage_ms"]) == ("quorum", 30.0)
 
 
-def test_requests_that_fail_by_the_thousand_leave_one_line_a_second_of_each_outcome() -> None:
-    """A bad minute does not fill the disk, and the rare error is not lost among the frequent ones."""
-    world = World()
+def test_failures_are_logged_once_per_second_per_outcome() -> None:
+    """An outage must not fill the disk, and a frequent error must not hide a rare one."""
+    harness = Harness()
     with capture_logs() as lines:
         for _ in range(1000):
-            world.request(outcome="NO_LEADER")
-        world.request(outcome="NO_SPACE")
-        world.now += 1
-        world.request(outcome="NO_LEADER")
-        world.now += 1
-        world.request(outcome="NO_LEADER")
+            harness.request(outcome="NO_LEADER")
+        harness.request(outcome="NO_SPACE")
+        harness.now += 1
+        harness.request(outcome="NO_LEADER")
+        harness.now += 1
+        harness.request(outcome="NO_LEADER")
     assert [(line["outcome"], line.get("others_since")) for line in lines] == [
         ("NO_LEADER", None),
         ("NO_SPACE", None),
@@ -63,17 +63,17 @@ def test_requests_that_fail_by_the_thousand_leave_one_line_a_second_of_each_outc
     ]
 
 
-def test_requests_of_operators_that_are_slow_leave_no_line_and_take_no_place() -> None:
-    """Whoever watches the cluster does not push what users waited for out of the log."""
-    world = World()
+def test_slow_admin_requests_are_not_logged() -> None:
+    """Monitoring calls must not use up the rate limit for client requests."""
+    harness = Harness()
     with capture_logs() as lines:
-        world.request(0.5, operation="cluster.Status")
-        world.request(0.2)
+        harness.request(0.5, operation="cluster.Status")
+        harness.request(0.2)
     assert [line["operation"] for line in lines] == ["put"]
 
 
-def test_requests_where_nobody_traces_leave_no_line() -> None:
-    """Simulations fail requests by the thousand, on purpose."""
+def test_requests_are_not_logged_without_tracing() -> None:
+    """Simulations fail thousands of requests on purpose."""
     recorder = Telemetry().recorder
     with capture_logs() as lines:
         recorder.end(recorder.begin("put", kv_pb2.CONSISTENCY_STRONG, None), "NO_LEADER", "UNAVAILABLE")

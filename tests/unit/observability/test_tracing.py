@@ -1,4 +1,4 @@
-"""Where traces begin, how they cross processes, and that they reach their file."""
+"""Tests of trace context propagation, head sampling and span export."""
 
 from __future__ import annotations
 
@@ -35,7 +35,6 @@ PARENT = f"00-{TRACE}-{SPAN}-01"
 
 
 def test_extract_then_inject_returns_the_same_headers() -> None:
-    """A node that records nothing hands the trace on unchanged."""
     headers = [("traceparent", PARENT), ("tracestate", "vendor=1")]
     span = span_context_of(PARENT, "vendor=1")
     assert span is not None
@@ -56,13 +55,13 @@ def test_extract_then_inject_returns_the_same_headers() -> None:
         b"binary",
     ],
 )
-def test_extract_of_a_malformed_parent_finds_none(parent: str | bytes) -> None:
-    """Nonsense from outside is as if it was not there (W3C Trace Context, section 2.2.1)."""
+def test_malformed_traceparent_is_ignored(parent: str | bytes) -> None:
+    """W3C Trace Context, section 2.2.1, requires this."""
     assert span_context_of(parent) is None
 
 
-def test_extract_of_a_later_version_takes_what_it_knows() -> None:
-    """A future version may append fields; unknown flags are not handed on."""
+def test_traceparent_of_a_later_version_is_parsed() -> None:
+    """A future version may append fields. Unknown flags are not propagated."""
     span = span_context_of(f"01-{TRACE}-{SPAN}-ff-more")
     assert span is not None
     assert inject(context_of(span)) == [("traceparent", f"00-{TRACE}-{SPAN}-03")]
@@ -71,8 +70,8 @@ def test_extract_of_a_later_version_takes_what_it_knows() -> None:
 @pytest.mark.parametrize(
     "state", ["no pairs", "a=1,a=2", "v=" + "x" * 600, ",".join(f"k{at}=v" for at in range(40)), "é=1", b"b"]
 )
-def test_extract_of_a_bad_state_finds_the_parent_alone_and_logs_nothing(state: str | bytes) -> None:
-    """Whatever a client sends, it fills neither the spans nor the log."""
+def test_malformed_tracestate_is_dropped_without_logging(state: str | bytes) -> None:
+    """A client must not be able to fill the spans or the log."""
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
     span = span_context_of(PARENT, state)
@@ -85,18 +84,17 @@ def test_extract_of_a_bad_state_finds_the_parent_alone_and_logs_nothing(state: s
     ("address", "host"),
     [("127.0.0.1:7401", "127.0.0.1"), ("[::1]:7401", "::1"), ("db.example:7401", "db.example")],
 )
-def test_server_address_of_spans_is_without_the_brackets_of_a_url(address: str, host: str) -> None:
-    """As the SDK writes it, so that both can be joined."""
+def test_server_address_attribute_has_no_ipv6_brackets(address: str, host: str) -> None:
+    """The SDK uses the same form, so client and server spans can be joined."""
     assert Tracing(Settings(), "n1", address).server == {"server.address": host, "server.port": 7401}
 
 
 def test_inject_without_a_trace_adds_nothing() -> None:
-    """What nodes do by themselves belongs to no trace."""
     assert inject() == []
 
 
-def test_traces_that_begin_here_are_sampled_as_often_as_told() -> None:
-    """All at a ratio of 1, none at 0, and about half between; each has an id of its own, so that logs can be joined."""
+def test_new_traces_are_sampled_at_the_configured_ratio() -> None:
+    """Unsampled traces also get unique ids, which correlate log lines."""
     for ratio, least, most in ((0.0, 0, 0), (0.5, 60, 140), (1.0, 200, 200)):
         tracing = Tracing(Settings(sample_ratio=ratio))
         begun = [tracing.begin() for _ in range(200)]
@@ -104,8 +102,8 @@ def test_traces_that_begin_here_are_sampled_as_often_as_told() -> None:
         assert len({span.trace_id for span in begun}) == 200
 
 
-def test_traces_do_not_become_more_with_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ten seconds of ten thousand requests each; only who asks for all gets all."""
+def test_sampling_is_rate_limited_unless_the_ratio_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The load is 10,000 requests per second for ten seconds."""
     clock = SimpleNamespace()
     monkeypatch.setattr("kvnode.observability.tracing.time", clock)
     for ratio, least, most in ((0.01, 100, 110), (1.0, 100_000, 100_000)):
@@ -117,8 +115,7 @@ def test_traces_do_not_become_more_with_the_load(monkeypatch: pytest.MonkeyPatch
         assert least <= sampled <= most
 
 
-def test_spans_emitted_are_kept_in_memory_the_latest_of_them() -> None:
-    """By trace, or all; the oldest are forgotten."""
+def test_latest_spans_are_kept_in_memory() -> None:
     tracing = Tracing(Settings(), "n1")
     spans = [span_named(f"s{number}") for number in range(SPANS_KEPT + 10)]
     tracing.emit(spans)
@@ -132,8 +129,7 @@ def test_spans_emitted_are_kept_in_memory_the_latest_of_them() -> None:
     assert tracing.latest(1) == []
 
 
-def test_tracing_into_a_file_is_complete_after_shutdown(tmp_path: Path) -> None:
-    """Stopping flushes what waits, with the node's identity as the resource."""
+def test_shutdown_flushes_spans_to_the_file(tmp_path: Path) -> None:
     path = tmp_path / "spans.jsonl"
     tracing = Tracing(Settings(file=str(path)), "n1", "127.0.0.1:7401")
     tracing.emit([span_named("work", tracing)])
@@ -144,8 +140,8 @@ def test_tracing_into_a_file_is_complete_after_shutdown(tmp_path: Path) -> None:
     assert resource["scopeSpans"][0]["spans"][0]["name"] == "work"
 
 
-class Stuck(SpanExporter):
-    """Of a collector that does not answer."""
+class StuckExporter(SpanExporter):
+    """An exporter that blocks, as if its collector were not responding."""
 
     def __init__(self) -> None:
         self.answered = threading.Event()
@@ -155,22 +151,21 @@ class Stuck(SpanExporter):
         return SpanExportResult.SUCCESS
 
 
-def test_shutdown_waits_no_longer_than_told_for_a_collector_that_does_not_answer() -> None:
-    """A node that stops is not held up: the SDK would wait for half a minute, and for each attempt that is under way."""
-    stuck = Stuck()
+def test_shutdown_does_not_wait_past_its_timeout_for_a_stuck_collector() -> None:
+    """The OpenTelemetry SDK alone would wait for 30 s, and for every export in flight."""
+    stuck = StuckExporter()
     tracing = Tracing(Settings(), "n1", exporters=[stuck])
     tracing.emit([span_named("work", tracing)])
     stopping = threading.Thread(target=tracing.shutdown, args=(0.0,))
     stopping.start()
     stopping.join(20)
-    is_over = not stopping.is_alive()
+    stopped = not stopping.is_alive()
     stuck.answered.set()
-    assert is_over
+    assert stopped
 
 
 @pytest.mark.parametrize("sampled", [True, False])
-def test_child_of_a_span_is_in_its_trace_and_as_sampled(sampled: bool) -> None:
-    """Over the wire too: `traceparent` says the same."""
+def test_child_span_inherits_trace_id_and_sampling(sampled: bool) -> None:
     parent = span_context_of(f"00-{TRACE}-{SPAN}-{'01' if sampled else '00'}")
     assert parent is not None
     child = child_of(parent)
@@ -194,7 +189,7 @@ def span_named(name: str, tracing: Tracing | None = None) -> ReadableSpan:
 def spans_of(line: str) -> list[dict[str, Any]]:
     return [
         span
-        for one in json.loads(line)["resourceSpans"]
-        for scope in one["scopeSpans"]
+        for resource_spans in json.loads(line)["resourceSpans"]
+        for scope in resource_spans["scopeSpans"]
         for span in scope["spans"]
     ]

@@ -1,4 +1,4 @@
-"""The end of a process: what it ends with when the stop does not succeed."""
+"""Tests of the exit code of a node's shutdown."""
 
 from __future__ import annotations
 
@@ -16,55 +16,53 @@ from kvnode.storage.disk import DiskFailed
 
 
 async def done() -> None:
-    """What a part that ends at once does."""
+    """Return immediately, like a shutdown step that succeeds."""
 
 
-def stopping(drain: Any = done, stop: Any = done) -> Process:
-    """A process whose node leaves and stops so."""
+def make_process(drain: Any = done, stop: Any = done) -> Process:
+    """Return a process whose node drains and stops with the given coroutine functions."""
     config: Any = SimpleNamespace(security=None)
-    one: Any = Process(config, lambda: config, SystemdNotifier({}))
-    one._supervision = SimpleNamespace(stop=lambda: None)
-    one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
+    process: Any = Process(config, lambda: config, SystemdNotifier({}))
+    process._supervision = SimpleNamespace(stop=lambda: None)
+    process._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
-    one._node = SimpleNamespace(
+    process._node = SimpleNamespace(
         drain=drain,
         stop=lambda within: stop(),
         env=SimpleNamespace(telemetry=SimpleNamespace(recorder=recorder)),
     )
-    one._tracing = SimpleNamespace(shutdown=lambda within: None)
-    return one  # type: ignore[no-any-return]
+    process._tracing = SimpleNamespace(shutdown=lambda within: None)
+    return process  # type: ignore[no-any-return]
 
 
-async def ended(one: Process) -> tuple[int, str]:
-    """Its exit code, and the error that it says."""
+async def shut_down(process: Process) -> tuple[int, str]:
+    """Stop the process and return its exit code and the critical error that it logged."""
     with capture_logs() as logs:
-        code = await one._stop()
+        code = await process._stop()
     return code, next((entry["error"] for entry in logs if entry["log_level"] == "critical"), "")
 
 
-async def test_stop_in_good_order_ends_with_0() -> None:
-    """Nothing is said to be wrong."""
-    assert await ended(stopping()) == (0, "")
+async def test_clean_shutdown_exits_with_0() -> None:
+    assert await shut_down(make_process()) == (0, "")
 
 
-async def test_stop_whose_last_write_fails_ends_as_a_failed_disk() -> None:
-    """A person has to look at it, whether it is a signal or the service manager that ends the node."""
+async def test_failed_final_write_exits_as_a_disk_failure() -> None:
+    """An operator must inspect the disk even though the shutdown was requested."""
 
     async def fail() -> None:
         raise DiskFailed("cannot sync")
 
-    assert await ended(stopping(stop=fail)) == (74, "cannot sync")
+    assert await shut_down(make_process(stop=fail)) == (74, "cannot sync")
 
 
-async def test_stop_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The time that it had is in the message."""
+async def test_hanging_shutdown_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(daemon, "STOP_MAX", 0.01)
-    assert await ended(stopping(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
+    assert await shut_down(make_process(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
 
 
-async def test_stop_during_which_the_node_fails_ends_at_once_with_that() -> None:
-    """Nothing may be acknowledged any more, so that there is nothing to wait for."""
-    one = stopping(drain=asyncio.Event().wait)
-    asyncio.get_running_loop().call_soon(one._on_fatal, DiskFailed("cannot write"))
-    code, error = await asyncio.wait_for(ended(one), 10)
+async def test_fatal_error_during_shutdown_exits_immediately() -> None:
+    """The node may not acknowledge anything after the error, so draining is pointless."""
+    process = make_process(drain=asyncio.Event().wait)
+    asyncio.get_running_loop().call_soon(process._on_fatal, DiskFailed("cannot write"))
+    code, error = await asyncio.wait_for(shut_down(process), 10)
     assert (code, "cannot write" in error) == (74, True)

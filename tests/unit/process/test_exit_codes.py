@@ -1,4 +1,4 @@
-"""What `kvnode run` ends with, and what the unit file makes of it."""
+"""Tests of the exit codes of `kvnode run`."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ from kvnode.storage.disk import DiskFailed, OutOfSpace
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, BaseException) else str(value),
 )
-def test_exit_code_tells_what_a_restart_can_cure(error: BaseException, code: int) -> None:
-    """1 where starting again may help; others where a person has to look first."""
+def test_exit_code_shows_whether_a_restart_can_help(error: BaseException, code: int) -> None:
+    """Code 1 means that a restart may help. The other codes need an operator."""
     assert exit_codes.exit_code(error) == code
 
 
-def test_run_with_an_unusable_configuration_ends_with_ex_config(
+def test_run_with_invalid_configuration_exits_with_ex_config(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """No restart cures a file; `config check` of the same file keeps its 1."""
+    """A restart cannot fix the file. `config check` exits with 1 for the same file."""
     file = tmp_path / "n1.toml"
     file.write_text("[node]\nname = 'n1'\n")
     assert main(["run", "--config", str(file)]) == exit_codes.UNUSABLE_CONFIG == 78
@@ -43,10 +43,10 @@ def test_run_with_an_unusable_configuration_ends_with_ex_config(
     assert "cluster.id: required" in capsys.readouterr().err
 
 
-def test_mistake_in_the_configuration_is_an_error_in_the_journal(
+def test_configuration_error_has_error_priority_in_the_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """`journalctl -p err` shows why the node did not start, and not only that it did not."""
+    """`journalctl -p err` must show why the node did not start."""
     file = tmp_path / "n1.toml"
     file.write_text("[node]\nname = 'n1'\n")
     status = os.fstat(sys.stderr.fileno())

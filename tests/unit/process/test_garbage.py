@@ -1,4 +1,4 @@
-"""The schedule of a node's full garbage collections, in virtual time."""
+"""Tests of the schedule of a node's full garbage collections, in virtual time."""
 
 from __future__ import annotations
 

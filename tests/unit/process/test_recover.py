@@ -1,4 +1,4 @@
-"""`kvnode force-new-cluster` on the directory of a node that does not run: what it says, and when it changes something."""
+"""Tests of `kvnode force-new-cluster` on the data directory of a stopped node."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ SHARDS = 8
 
 
 @pytest.fixture(autouse=True)
-def _directory_is_free_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command holds the lock until its process ends; here that goes on."""
+def _skip_directory_lock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip the directory lock, which the command would hold until the test process exits."""
     monkeypatch.setattr(command, "take", lambda directory: None)
 
 
 def node_with(directory: Path, shards: int) -> Config:
-    """A stopped node that has entries of so many of the cluster's shards."""
+    """Create a stopped node with entries for the first `shards` shards, and return its configuration."""
     config = make_config(directory)
     term_start = Command(hlc=1, term_start={}).SerializeToString()
     entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
@@ -36,22 +36,21 @@ def node_with(directory: Path, shards: int) -> Config:
 
 
 def log_of(directory: Path) -> bytes:
-    """Its bytes."""
+    """Return the contents of all WAL segments."""
     return b"".join(path.read_bytes() for path in sorted(directory.glob("log-*")))
 
 
-def test_recover_changes_nothing_until_the_clusters_id_is_typed(
+def test_recover_changes_nothing_unless_confirmed_with_the_cluster_id(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Another one is as good as none."""
     config = node_with(tmp_path, SHARDS)
     before = log_of(tmp_path)
     for typed, code in (("", OK), ("play", USAGE)):
         assert recover(config, typed, False) == code
-        said = capsys.readouterr().out
-        assert "n1 would become a one-node cluster. It has 8 of 8 shards" in said
-        assert "n2, n3 will no longer be members" in said
-        assert "Nothing was changed. To proceed: kvnode force-new-cluster … --yes orders" in said
+        output = capsys.readouterr().out
+        assert "n1 would become a one-node cluster. It has 8 of 8 shards" in output
+        assert "n2, n3 will no longer be members" in output
+        assert "Nothing was changed. To proceed: kvnode force-new-cluster … --yes orders" in output
         assert log_of(tmp_path) == before
     assert recover(config, "orders", False) == OK
     assert "Done. Start n1 as usual" in capsys.readouterr().out
@@ -59,7 +58,7 @@ def test_recover_changes_nothing_until_the_clusters_id_is_typed(
 
 
 def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Whatever is typed; another node may have them all."""
+    """Confirmation does not override this, because another node may have every shard."""
     config = node_with(tmp_path, SHARDS - 2)
     before = log_of(tmp_path)
     assert recover(config, "orders", False) == FAILED
@@ -67,8 +66,8 @@ def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.Ca
     assert log_of(tmp_path) == before
 
 
-def test_recover_without_data_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """No directory, and one that belongs to no cluster; none is made."""
+def test_recover_without_data_fails(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The directory is either missing or belongs to no cluster. A missing one is not created."""
     assert recover(make_config(tmp_path / "none"), "orders", False) == UNUSABLE_DATA
     assert not (tmp_path / "none").exists()
     assert recover(make_config(tmp_path), "orders", False) == UNUSABLE_DATA

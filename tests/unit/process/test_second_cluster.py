@@ -1,4 +1,4 @@
-"""A node that would found a second cluster if its disk were lost says so in its log."""
+"""Tests of the warning from a node that would bootstrap a second cluster after losing its disk."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import alone, make_config
 
 
-async def test_node_whose_cluster_grows_beyond_its_configuration_warns_once() -> None:
-    """Its `cluster.members` names only itself. An invited node that has not come yet is nobody."""
+async def test_node_whose_cluster_outgrows_its_configuration_warns_once() -> None:
+    """`cluster.members` lists only this node. An invited node does not count until it has joined."""
     config = alone(make_config())
-    one: Any = Process(config, lambda: config, SystemdNotifier({}))
-    one._node = SimpleNamespace(map=founded(config), me=SimpleNamespace(node="n1"))
+    process: Any = Process(config, lambda: config, SystemdNotifier({}))
+    process._node = SimpleNamespace(map=founded(config), me=SimpleNamespace(node="n1"))
     with capture_logs() as logs:
-        one._warn_if_alone()
-        one._node.map.members.add(name="n2", address="10.0.0.2:7401")
-        one._warn_if_alone()
+        process._warn_if_alone()
+        process._node.map.members.add(name="n2", address="10.0.0.2:7401")
+        process._warn_if_alone()
         assert logs == []
-        one._node.map.members[1].uid = "n2-disk1"
+        process._node.map.members[1].uid = "n2-disk1"
         for _ in range(2):
-            one._warn_if_alone()
+            process._warn_if_alone()
     assert [(entry["log_level"], entry["others"]) for entry in logs] == [("warning", ["n2"])]
     assert "would found a second cluster" in logs[0]["event"]

@@ -1,4 +1,4 @@
-"""Who waits for whose locks, for how long, who goes first, and who is pushed; on the real driver, in virtual time."""
+"""Tests of the lock wait queue: deadlines, wound-wait, ordering and reads, in virtual time."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
 def vote(
-    harness: TwoPhaseHarness, one: Txn, work: Part
+    harness: TwoPhaseHarness, each: Txn, work: Part
 ) -> asyncio.Task[two_phase_commit_pb2.PrepareResponse]:
-    """A coordinator asks this node for its vote."""
+    """Start a prepare request for shard 0, as a coordinator would."""
     request = two_phase_commit_pb2.PrepareRequest(
-        transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=work
+        transaction=named(each), shard=0, anchor=0, participants=[0, 1], part=work
     )
     return asyncio.ensure_future(harness.two_phase.participants.serve(request))
 
@@ -37,38 +37,38 @@ def vote(
 async def until_free(
     harness: TwoPhaseHarness, wanted: Locks, seconds: float = 5.0, me: Txn | None = None
 ) -> None:
-    """Somebody who arrives now waits so long."""
+    """Wait up to `seconds` for the `wanted` locks, as transaction `me` or as a newly arrived write."""
     locks = harness.local.locks
     await locks.until_free(harness.replica, wanted, harness.context(seconds), me or locks.age(), me)
 
 
 def proposals(harness: TwoPhaseHarness, kind: str = "prepare") -> list[bytes]:
-    """The transactions whose votes were proposed, in the order of the log."""
+    """Return the ids of the transactions that have an entry of `kind`, in log order."""
     log = harness.replica.raft.log
     commands = [replication_pb2.Command.FromString(log.entry(n).data) for n in range(1, log.last_index + 1)]
-    return [getattr(one, kind).transaction.id for one in commands if one.WhichOneof("operation") == kind]
+    return [getattr(each, kind).transaction.id for each in commands if each.WhichOneof("operation") == kind]
 
 
-# ---- strong writes --------------------------------------------------------------------------------------------------
+# ---- strong writes ----
 
 
 @simulated
-async def test_write_that_waits_for_a_lock_is_told_that_the_node_stops(harness: TwoPhaseHarness) -> None:
-    """It is in no log, so it can go elsewhere at once; and so can one that comes then."""
+async def test_lock_waiters_fail_immediately_on_shutdown(harness: TwoPhaseHarness) -> None:
+    """The writes have not been proposed, so the client can retry them on another node."""
     await harness.lock(OLD, get(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE))
     await turns()
     stopped_at = harness.loop.time()
     harness.local.stop_serving()
-    for one in (waiting, until_free(harness, WRITE)):
+    for each in (waiting, until_free(harness, WRITE)):
         with pytest.raises(Unavailable, match="is stopping"):
-            await one
+            await each
     assert (harness.loop.time(), harness.local.locks.waiting(0)) == (stopped_at, 0)
 
 
 @simulated
-async def test_strong_write_waits_until_the_lock_is_given_back(harness: TwoPhaseHarness) -> None:
-    """And goes on at once; while it waits it is in no log."""
+async def test_strong_write_waits_until_the_lock_is_released(harness: TwoPhaseHarness) -> None:
+    """The write is not proposed while it waits, and proceeds as soon as the lock is free."""
     await harness.lock(OLD, get(b"k"))
     last = harness.replica.raft.log.last_index
     command = replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k"))
@@ -86,8 +86,8 @@ async def test_strong_write_waits_until_the_lock_is_given_back(harness: TwoPhase
 
 
 @simulated
-async def test_strong_write_past_its_deadline_names_who_had_the_lock(harness: TwoPhaseHarness) -> None:
-    """With the shard that can be asked what became of it, and how many more there are."""
+async def test_timed_out_write_names_the_lock_holder(harness: TwoPhaseHarness) -> None:
+    """The error also gives the holder's anchor shard and the number of other holders."""
     await harness.prepare(OLD, part(get(b"k")), anchor=1)
     await harness.lock(YOUNG, get(b"k"))
     begun = harness.loop.time()
@@ -100,8 +100,8 @@ async def test_strong_write_past_its_deadline_names_who_had_the_lock(harness: Tw
 
 
 @simulated
-async def test_transaction_past_its_deadline_behind_an_older_one_says_so(harness: TwoPhaseHarness) -> None:
-    """Nobody holds what it wants: somebody older waits for that, and for more."""
+async def test_transaction_timed_out_behind_an_older_waiter_reports_that(harness: TwoPhaseHarness) -> None:
+    """The key is not locked, but an older transaction is waiting for it and for a locked key."""
     harness.note_pushes()
     await harness.lock(txn(9, 1), put(b"b"))
     older = asyncio.ensure_future(until_free(harness, Locks(writes=(b"a", b"b")), 60.0, OLD))
@@ -112,8 +112,8 @@ async def test_transaction_past_its_deadline_behind_an_older_one_says_so(harness
 
 
 @simulated
-async def test_strong_write_pushes_nobody(harness: TwoPhaseHarness) -> None:
-    """It is not a transaction and has no age: it waits; recovery pushes whoever holds a lock for too long."""
+async def test_strong_write_does_not_push_the_lock_holder(harness: TwoPhaseHarness) -> None:
+    """Only transactions wound. Recovery pushes a holder that keeps its locks for too long."""
     harness.note_pushes()
     await harness.lock(YOUNG, put(b"k"))
     with pytest.raises(DeadlineExpired):
@@ -122,8 +122,7 @@ async def test_strong_write_pushes_nobody(harness: TwoPhaseHarness) -> None:
 
 
 @simulated
-async def test_waiter_at_a_node_that_leads_no_more_is_sent_away(harness: TwoPhaseHarness) -> None:
-    """At once: the new leader knows the locks."""
+async def test_lock_waiter_fails_immediately_when_leadership_is_lost(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE, 60.0))
     await turns()
@@ -135,8 +134,7 @@ async def test_waiter_at_a_node_that_leads_no_more_is_sent_away(harness: TwoPhas
 
 
 @simulated
-async def test_waiter_that_goes_away_leaves_nothing_behind(harness: TwoPhaseHarness) -> None:
-    """Cancelled callers do not pile up."""
+async def test_cancelled_lock_waiter_is_removed(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     waiting = asyncio.ensure_future(until_free(harness, WRITE))
     await turns()
@@ -145,12 +143,11 @@ async def test_waiter_that_goes_away_leaves_nothing_behind(harness: TwoPhaseHarn
     assert (harness.local.locks.waiting(0), harness.replica.waits._for_leader) == (0, {})
 
 
-# ---- wound-wait -----------------------------------------------------------------------------------------------------
+# ---- wound-wait ----
 
 
 @simulated
 async def test_younger_transaction_waits_for_an_older_one(harness: TwoPhaseHarness) -> None:
-    """As long as it may, and without a push; it votes when the older one has ended."""
     harness.note_pushes()
     await harness.lock(OLD, put(b"k"))
     voting = vote(harness, YOUNG, part(put(b"k")))
@@ -161,8 +158,8 @@ async def test_younger_transaction_waits_for_an_older_one(harness: TwoPhaseHarne
 
 
 @simulated
-async def test_older_transaction_wounds_a_younger_one_after_a_while(harness: TwoPhaseHarness) -> None:
-    """Which may be about to end; then it has it pushed, and an older one in the way besides is left alone."""
+async def test_older_transaction_wounds_a_younger_one_after_a_grace_period(harness: TwoPhaseHarness) -> None:
+    """A holder that is older than the waiter is not pushed."""
     harness.note_pushes()
     await harness.lock(OLD, get(b"k"))
     await harness.lock(YOUNG, get(b"k"))
@@ -177,8 +174,9 @@ async def test_older_transaction_wounds_a_younger_one_after_a_while(harness: Two
 
 
 @simulated
-async def test_younger_transaction_that_ends_in_time_is_not_wounded(harness: TwoPhaseHarness) -> None:
-    """To abort it would only be work lost."""
+async def test_younger_transaction_that_finishes_in_the_grace_period_is_not_wounded(
+    harness: TwoPhaseHarness,
+) -> None:
     harness.note_pushes()
     await harness.lock(YOUNG, put(b"k"))
     voting = vote(harness, OLD, part(put(b"k")))
@@ -188,8 +186,10 @@ async def test_younger_transaction_that_ends_in_time_is_not_wounded(harness: Two
 
 
 @simulated
-async def test_wounded_transaction_is_aborted_by_its_anchor_and_gives_way(harness: TwoPhaseHarness) -> None:
-    """The whole way: pushed here, decided in shard 1's log, resolved here; what was decided already would have stood."""
+async def test_wounded_transaction_is_aborted_by_its_anchor_and_releases_its_locks(
+    harness: TwoPhaseHarness,
+) -> None:
+    """Shard 0 pushes, shard 1 logs the decision, and shard 0 resolves the transaction."""
     await harness.prepare(YOUNG, part(put(b"k")), shard=0, anchor=1)
     await harness.prepare(YOUNG, part(put(b"j")), shard=1, anchor=1)
     voting = vote(harness, OLD, part(put(b"k")))
@@ -199,8 +199,7 @@ async def test_wounded_transaction_is_aborted_by_its_anchor_and_gives_way(harnes
 
 
 @simulated
-async def test_wounded_transaction_that_was_committed_stays_so(harness: TwoPhaseHarness) -> None:
-    """A push asks what was decided: it takes nothing back."""
+async def test_wounded_transaction_that_was_committed_stays_committed(harness: TwoPhaseHarness) -> None:
     await harness.prepare(YOUNG, part(put(b"k", b"young")), shard=0, anchor=1)
     await harness.prepare(YOUNG, part(put(b"j")), shard=1, anchor=1)
     await harness.decide(YOUNG, shard=1)
@@ -209,8 +208,8 @@ async def test_wounded_transaction_that_was_committed_stays_so(harness: TwoPhase
 
 
 @simulated
-async def test_transactions_that_lock_crosswise_both_end(harness: TwoPhaseHarness) -> None:
-    """Each has what the other wants: the younger is wounded, and there is no deadlock."""
+async def test_transactions_with_conflicting_locks_all_make_progress(harness: TwoPhaseHarness) -> None:
+    """The older waiter wounds a younger holder, and the younger waiter waits for an older holder."""
     await harness.prepare(OLD, part(put(b"a")), shard=0)
     await harness.prepare(YOUNG, part(put(b"b")), shard=0)
     older = vote(harness, OLD, part(put(b"a")))
@@ -223,40 +222,38 @@ async def test_transactions_that_lock_crosswise_both_end(harness: TwoPhaseHarnes
     assert (await younger).state == PREPARED
 
 
-# ---- order ----------------------------------------------------------------------------------------------------------
+# ---- order ----
 
 
 @simulated
 async def test_oldest_waiting_transaction_goes_first(harness: TwoPhaseHarness) -> None:
-    """However they came: when the lock is given back the log has the oldest's vote first."""
     harness.note_pushes()
     holder = txn(9, 1)
     await harness.lock(holder, put(b"k"))
-    waiting = [vote(harness, one, part(put(b"k"))) for one in (YOUNG, OLD, MIDDLE)]
+    waiting = [vote(harness, each, part(put(b"k"))) for each in (YOUNG, OLD, MIDDLE)]
     await turns()
     await harness.decide(holder)
     await turns()
     assert [task.done() for task in waiting] == [False, True, False]
     assert proposals(harness)[:2] == [holder.id, OLD.id]
-    for one in (OLD, MIDDLE):
-        await harness.decide(one)
+    for each in (OLD, MIDDLE):
+        await harness.decide(each)
         await turns()
     assert [(await task).state for task in waiting] == [PREPARED] * 3
-    assert proposals(harness) == [one.id for one in (holder, OLD, MIDDLE, YOUNG)]
+    assert proposals(harness) == [each.id for each in (holder, OLD, MIDDLE, YOUNG)]
 
 
 @simulated
-async def test_strong_writes_that_wait_go_on_in_the_order_in_which_they_came(
+async def test_waiting_strong_writes_proceed_in_arrival_order(
     harness: TwoPhaseHarness,
 ) -> None:
-    """Each is as old as its arrival."""
     await harness.lock(OLD, put(b"k"))
     commands = [
         replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(3)
     ]
     writes = [
-        asyncio.ensure_future(harness.local.execute(harness.replica, one, WRITE, harness.context()))
-        for one in commands
+        asyncio.ensure_future(harness.local.execute(harness.replica, each, WRITE, harness.context()))
+        for each in commands
     ]
     await turns()
     await harness.decide(OLD)
@@ -265,8 +262,8 @@ async def test_strong_writes_that_wait_go_on_in_the_order_in_which_they_came(
 
 
 @simulated
-async def test_strong_write_that_found_a_new_lock_keeps_its_age(harness: TwoPhaseHarness) -> None:
-    """Its entry met a vote that came first: it waits again, and still before those who came later."""
+async def test_strong_write_that_hits_a_new_lock_keeps_its_priority(harness: TwoPhaseHarness) -> None:
+    """The write's entry follows a prepare in the log, so it waits again, ahead of later writes."""
     commands = [
         replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(2)
     ]
@@ -286,8 +283,8 @@ async def test_strong_write_that_found_a_new_lock_keeps_its_age(harness: TwoPhas
 
 
 @simulated
-async def test_waiters_over_their_bound_are_refused(harness: TwoPhaseHarness) -> None:
-    """A lock that nobody gives back must not fill the memory."""
+async def test_waiters_over_the_limit_are_rejected(harness: TwoPhaseHarness) -> None:
+    """A lock that is never released must not exhaust memory."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "LOCK_WAITERS_PER_SHARD_MAX", 1)
         await harness.lock(OLD, put(b"k"))
@@ -299,12 +296,12 @@ async def test_waiters_over_their_bound_are_refused(harness: TwoPhaseHarness) ->
         await waiting
 
 
-# ---- claims ---------------------------------------------------------------------------------------------------------
+# ---- claims ----
 
 
 @simulated
-async def test_vote_on_its_way_through_the_log_keeps_others_from_trying(harness: TwoPhaseHarness) -> None:
-    """What it claims is as good as locked: others wait for it, and for what becomes of it, without an entry of their own."""
+async def test_prepare_in_flight_blocks_conflicting_prepares(harness: TwoPhaseHarness) -> None:
+    """A claim acts as a lock, so the second transaction waits without proposing an entry."""
     first = vote(harness, OLD, part(put(b"k")))
     second = vote(harness, YOUNG, part(put(b"k"), put(b"j")))
     assert (await first).state == PREPARED
@@ -315,8 +312,8 @@ async def test_vote_on_its_way_through_the_log_keeps_others_from_trying(harness:
 
 
 @simulated
-async def test_claim_given_back_lets_the_others_go_on(harness: TwoPhaseHarness) -> None:
-    """A vote that was refused leaves no lock whose end would wake anybody."""
+async def test_released_claim_wakes_waiters(harness: TwoPhaseHarness) -> None:
+    """A rejected prepare creates no lock whose release would wake them."""
     locks = harness.local.locks
     wanted = Locks(writes=(b"k",))
     await until_free(harness, wanted, me=OLD)
@@ -332,8 +329,8 @@ async def test_claim_given_back_lets_the_others_go_on(harness: TwoPhaseHarness) 
 
 
 @simulated
-async def test_claim_of_the_same_transaction_twice_ends_with_the_first(harness: TwoPhaseHarness) -> None:
-    """A request that came twice: the log tells the two apart, and neither waits for the other."""
+async def test_duplicate_claim_does_not_wait_and_is_released_with_the_first(harness: TwoPhaseHarness) -> None:
+    """The log deduplicates a repeated request, so neither copy has to wait for the other."""
     locks = harness.local.locks
     for _ in range(2):
         await asyncio.wait_for(until_free(harness, WRITE, me=OLD), 0.01)
@@ -344,12 +341,12 @@ async def test_claim_of_the_same_transaction_twice_ends_with_the_first(harness: 
 
 
 @simulated
-async def test_claim_of_one_who_leaves_as_its_turn_comes_is_given_back(harness: TwoPhaseHarness) -> None:
-    """Cancelled between being told to go on and going on: the next one goes on instead."""
+async def test_claim_of_a_waiter_cancelled_at_wakeup_is_released(harness: TwoPhaseHarness) -> None:
+    """The waiter is cancelled after it is granted the claim but before it runs."""
     locks = harness.local.locks
     await until_free(harness, WRITE, me=OLD)
     leaving, waiting = (
-        asyncio.ensure_future(until_free(harness, WRITE, 60.0, one)) for one in (MIDDLE, YOUNG)
+        asyncio.ensure_future(until_free(harness, WRITE, 60.0, each)) for each in (MIDDLE, YOUNG)
     )
     await turns()
     locks.give_back(harness.replica, OLD)
@@ -358,7 +355,7 @@ async def test_claim_of_one_who_leaves_as_its_turn_comes_is_given_back(harness: 
     assert leaving.cancelled()
 
 
-# ---- reads ----------------------------------------------------------------------------------------------------------
+# ---- reads ----
 
 
 @pytest.mark.parametrize(
@@ -374,10 +371,9 @@ async def test_claim_of_one_who_leaves_as_its_turn_comes_is_given_back(harness: 
     ],
 )
 @simulated
-async def test_reader_waits_for_what_is_locked_for_writing(
+async def test_reader_waits_only_for_write_locks(
     harness: TwoPhaseHarness, held: object, what: bytes | Interval, waits: bool
 ) -> None:
-    """By a vote at its index; shared locks are in no reader's way."""
     found = await harness.lock(OLD, held)  # type: ignore[arg-type]
     reading = asyncio.ensure_future(
         harness.local.locks.until_readable(harness.replica, what, found.index, harness.context())
@@ -389,8 +385,8 @@ async def test_reader_waits_for_what_is_locked_for_writing(
 
 
 @simulated
-async def test_reader_does_not_wait_for_a_vote_above_its_index(harness: TwoPhaseHarness) -> None:
-    """It came later than the read: it cannot have been answered before."""
+async def test_reader_does_not_wait_for_a_prepare_after_its_read_index(harness: TwoPhaseHarness) -> None:
+    """That transaction cannot have been acknowledged before the read started."""
     found = await harness.lock(OLD, put(b"k"))
     for what in (b"k", Interval(b"", None)):
         await asyncio.wait_for(
@@ -400,8 +396,8 @@ async def test_reader_does_not_wait_for_a_vote_above_its_index(harness: TwoPhase
 
 
 @simulated
-async def test_reader_of_a_range_waits_for_every_writer_in_it(harness: TwoPhaseHarness) -> None:
-    """One that comes while it waits has a vote above its index, and is no reason to wait on."""
+async def test_range_reader_waits_for_every_writer_in_the_range(harness: TwoPhaseHarness) -> None:
+    """A writer that prepares after the read index does not extend the wait."""
     await harness.lock(OLD, put(b"a"), put(b"b"))
     found = await harness.lock(YOUNG, put(b"c"))
     reading = asyncio.ensure_future(
@@ -418,8 +414,7 @@ async def test_reader_of_a_range_waits_for_every_writer_in_it(harness: TwoPhaseH
 
 
 @simulated
-async def test_reader_past_its_deadline_names_whom_it_waited_for(harness: TwoPhaseHarness) -> None:
-    """The one in its way; others are not named."""
+async def test_timed_out_reader_names_only_the_blocking_transaction(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"other"))
     found = await harness.lock(YOUNG, put(b"k"))
     with pytest.raises(DeadlineExpired) as error:
@@ -429,15 +424,15 @@ async def test_reader_past_its_deadline_names_whom_it_waited_for(harness: TwoPha
 
 
 @simulated
-async def test_reader_without_a_deadline_that_passed_needs_none(harness: TwoPhaseHarness) -> None:
-    """What is free is read, however late."""
+async def test_reader_of_an_unlocked_key_ignores_an_expired_deadline(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"other"))
     await harness.local.locks.until_readable(harness.replica, b"k", 99, harness.context(-1.0))
 
 
 @simulated
-async def test_lowest_vote_is_that_of_the_first_writer_in_the_way_of_a_read(harness: TwoPhaseHarness) -> None:
-    """Readers are in nobody's way; nobody: none."""
+async def test_lowest_vote_is_the_prepare_index_of_the_first_conflicting_writer(
+    harness: TwoPhaseHarness,
+) -> None:
     wanted = Locks(reads=(b"a",), ranges=(Interval(b"k", b"l"),))
     assert harness.local.locks.lowest_vote(harness.replica, wanted) is None
     await harness.lock(MIDDLE, get(b"a"))
@@ -450,10 +445,9 @@ async def test_lowest_vote_is_that_of_the_first_writer_in_the_way_of_a_read(harn
 
 @pytest.mark.parametrize(("rounds", "quiet"), [(0, False), (1, True)])
 @simulated
-async def test_collector_waits_only_so_many_times_for_writers(
+async def test_until_quiet_waits_for_writers_a_bounded_number_of_rounds(
     harness: TwoPhaseHarness, rounds: int, quiet: bool
 ) -> None:
-    """Then it leaves the field to transactions that lock; readers are in nobody's way."""
     await harness.lock(OLD, put(b"k"))
     await harness.lock(YOUNG, get(b"j"))
     wanted = locks_of(part(get(b"k"), get(b"j")))
@@ -466,8 +460,7 @@ async def test_collector_waits_only_so_many_times_for_writers(
 
 
 @simulated
-async def test_collector_past_its_deadline_says_that_it_is_locked(harness: TwoPhaseHarness) -> None:
-    """It does not wait for its other rounds."""
+async def test_until_quiet_returns_false_at_the_deadline(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     begun = harness.loop.time()
     assert not await harness.local.locks.until_quiet(

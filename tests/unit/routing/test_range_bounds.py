@@ -1,4 +1,4 @@
-"""What prefix, bounds and page token mean together."""
+"""Tests of how prefix, start, end and page token combine into the bounds of a range."""
 
 from __future__ import annotations
 
@@ -28,10 +28,9 @@ from kvnode.routing.ranges import range_bounds
         ({"prefix": b"a", "page_token": b"ab", "reverse": True}, (b"a", b"ab")),
     ],
 )
-def test_range_bounds_of_each_combination_are_the_narrowest(
+def test_range_bounds_are_the_intersection_of_the_fields(
     fields: dict[str, bytes], expected: tuple[bytes, bytes]
 ) -> None:
-    """The table."""
     assert range_bounds(kv_pb2.RangeRequest(**fields)) == expected  # type: ignore[arg-type]
 
 
@@ -39,10 +38,9 @@ KEYS = st.binary(max_size=3)
 
 
 @given(KEYS, KEYS, KEYS, KEYS, KEYS.filter(bool), st.booleans())
-def test_range_bounds_contain_exactly_what_was_asked_for(
+def test_key_is_within_bounds_exactly_if_every_field_admits_it(
     prefix: bytes, start: bytes, end: bytes, after: bytes, key: bytes, reverse: bool
 ) -> None:
-    """Whatever the fields: a key is inside if and only if each of them admits it."""
     request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=after, reverse=reverse)
     first, last = range_bounds(request)
     inside = first <= key and (last is None or key < last)

@@ -1,7 +1,6 @@
-"""The router on one node's real replicas: what it serves, waits for, forwards and refuses.
+"""Tests of when the router serves, waits for, forwards or rejects a request.
 
-The node is wired as in production, without sockets: a log on the simulator's port would do too, but here three pure nodes
-answer each other through `Forwarding`, and node "1" has the asyncio parts.
+The router runs on one node's real replicas and driver. `RouterHarness` scripts the two peers.
 """
 
 from __future__ import annotations
@@ -41,91 +40,84 @@ BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 @pytest.fixture
 async def harness() -> RouterHarness:
-    """Node 1 leads shard 0 of three nodes."""
+    """Return a harness in which node 1 of three leads shard 0."""
     return RouterHarness(asyncio.get_running_loop())
 
 
 def context(harness: RouterHarness, seconds: float = 0.2, hops: int = 0) -> RequestContext:
-    """A caller that waits so long."""
+    """Return a request context whose deadline is `seconds` from now."""
     return RequestContext(harness.loop.time() + seconds, hops)
 
 
 def put(key: bytes = b"k", level: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.PutRequest:
-    """A checked request."""
     return kv_pb2.PutRequest(key=key, value=b"v", consistency=level, **fields)
 
 
 def get(key: bytes = b"k", level: kv_pb2.Consistency = STRONG, **fields: Any) -> kv_pb2.GetRequest:
-    """A checked request."""
     return kv_pb2.GetRequest(key=key, consistency=level, **fields)
 
 
 def token(revision: int = 0, **origins: int) -> bytes:
-    """A session that saw a revision, and writes `n2=5` of node "2"."""
-    made = kv_pb2.SessionToken()
-    seen = made.positions.add(shard=0, revision=revision)
+    """Return a session token for shard 0. `n2=5` means that the session saw write 5 of node "2"."""
+    session_token = kv_pb2.SessionToken()
+    seen = session_token.positions.add(shard=0, revision=revision)
     for name, sequence in origins.items():
         seen.origins.add(node=name[1:], incarnation=1, sequence=sequence)
-    return made.SerializeToString()
+    return session_token.SerializeToString()
 
 
-async def test_strong_write_at_the_leader_is_served_there(harness: RouterHarness) -> None:
-    """With the revision that later reads compare."""
+async def test_strong_write_is_served_by_the_leader(harness: RouterHarness) -> None:
     response = await harness.router.put(put(), context(harness))
     assert (response.revision, response.served.node, response.served.role) == (2, "1", kv_pb2.ROLE_LEADER)
     found = await harness.router.get(get(), context(harness))
     assert (found.found, found.value, found.revision, found.tentative) == (True, b"v", 2, False)
 
 
-async def test_strong_write_at_a_follower_is_forwarded_with_one_more_hop(harness: RouterHarness) -> None:
-    """The leader's answer goes back as it is."""
+async def test_follower_forwards_strong_write_with_one_more_hop(harness: RouterHarness) -> None:
     harness.follow("2")
     harness.answer = kv_pb2.PutResponse(revision=77)
     assert (await harness.router.put(put(), context(harness, hops=1))).revision == 77
     assert harness.forwarded == [("2", 2)]
 
 
-async def test_request_forwarded_often_enough_is_not_forwarded_again(harness: RouterHarness) -> None:
-    """Two nodes that each believe in the other must not play with it."""
+async def test_request_at_the_hop_limit_is_not_forwarded(harness: RouterHarness) -> None:
+    """Two nodes that each consider the other the leader must not forward a request forever."""
     harness.follow("2")
     with pytest.raises(NotLeader):
         await harness.router.put(put(), context(harness, hops=2))
 
 
 @pytest.mark.parametrize(("refused", "error"), [(False, OutcomeUnknown), (True, NoLeader)])
-async def test_write_lost_with_the_node_it_was_forwarded_to(
+async def test_failed_forward_has_unknown_outcome_unless_the_connection_was_refused(
     harness: RouterHarness, refused: bool, error: type[Exception]
 ) -> None:
-    """Unknown, unless nobody listened there at all."""
     harness.follow("2")
     harness.answer = PeerUnreachable("gone", refused=refused)
     with pytest.raises(error):
         await harness.router.put(put(), context(harness))
 
 
-async def test_write_without_a_leader_waits_and_then_says_so(harness: RouterHarness) -> None:
-    """Definite: it was not proposed."""
+async def test_write_without_a_leader_fails_with_no_leader(harness: RouterHarness) -> None:
     harness.follow("")
     with pytest.raises(NoLeader):
         await harness.router.put(put(), context(harness, 0.05))
 
 
 async def test_write_past_its_deadline_is_not_proposed(harness: RouterHarness) -> None:
-    """Expired work is dropped before it is proposed."""
     with pytest.raises(DeadlineExpired):
         await harness.router.put(put(), context(harness, -1.0))
     assert harness.replica.raft.log.last_index == 1
 
 
-async def test_eventual_write_with_more_acks_than_replicas_is_refused(harness: RouterHarness) -> None:
-    """It could only time out, with the write stored."""
+async def test_eventual_write_with_more_acks_than_replicas_is_rejected(harness: RouterHarness) -> None:
+    """Otherwise the write would be stored and then always time out."""
     with pytest.raises(InvalidRequest) as error:
         await harness.router.put(put(level=EVENTUAL, acks=4), context(harness))
     assert (error.value.field, harness.replica.holder.size) == ("acks", 0)
 
 
-async def test_copies_of_a_write_are_counted_by_a_replica_that_serves_nobody(harness: RouterHarness) -> None:
-    """Its shard has left while the caller waited, and has come back to a learner."""
+async def test_acks_are_counted_by_a_replica_that_no_longer_serves(harness: RouterHarness) -> None:
+    """The shard moved away while the client waited, and came back as a learner."""
     harness.follow("2")
     local = harness.router.local
     holder = harness.replica.holder
@@ -135,12 +127,13 @@ async def test_copies_of_a_write_are_counted_by_a_replica_that_serves_nobody(har
     local.replicas = {}
     holder.on_peer_holds("2", holder.me, 1)
     local.on_held(0)
-    holder.on_peer_holds("2", holder.me, 0)  # What was promised is not taken back in the answer.
+    holder.on_peer_holds("2", holder.me, 0)  # A later, lower report does not reduce the count.
     assert (await writing).acks == 2
 
 
-async def test_eventual_write_is_shown_to_its_session_as_tentative(harness: RouterHarness) -> None:
-    """And to eventual reads; not to strong ones."""
+async def test_pending_eventual_write_is_visible_to_its_session_but_not_to_strong_reads(
+    harness: RouterHarness,
+) -> None:
     harness.follow("2")
     written = await harness.router.put(put(level=EVENTUAL), context(harness))
     assert written.operation_id == "0.1.1.1"
@@ -153,8 +146,8 @@ async def test_eventual_write_is_shown_to_its_session_as_tentative(harness: Rout
     assert state.state == kv_pb2.OPERATION_STATE_PENDING
 
 
-async def test_tentative_deletion_seen_is_in_the_token(harness: RouterHarness) -> None:
-    """Else the session's next read, at another replica, could find the key again."""
+async def test_token_covers_an_observed_tentative_delete(harness: RouterHarness) -> None:
+    """Otherwise the session's next read, on another replica, could find the key again."""
     await harness.router.put(put(), context(harness))
     harness.follow("2")
     delete = kv_pb2.DeleteRequest(key=b"k", consistency=EVENTUAL)
@@ -164,8 +157,7 @@ async def test_tentative_deletion_seen_is_in_the_token(harness: RouterHarness) -
     assert (seen.found, [(o.node, o.sequence) for o in position.origins]) == (False, [("1", 1)])
 
 
-async def test_range_with_tentative_keys_has_them_in_the_token(harness: RouterHarness) -> None:
-    """As for a single key."""
+async def test_token_covers_tentative_keys_of_a_range(harness: RouterHarness) -> None:
     harness.follow("2")
     await harness.router.put(put(level=EVENTUAL), context(harness))
     found = await harness.ranges.range(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
@@ -173,25 +165,25 @@ async def test_range_with_tentative_keys_has_them_in_the_token(harness: RouterHa
     assert ([item.key for item in found.items], [o.sequence for o in position.origins]) == ([b"k"], [1])
 
 
-# ---- levels ---------------------------------------------------------------------------------------------------------
+# ---- consistency levels ----
 
 
-async def test_session_read_behind_its_token_is_forwarded_to_the_leader(harness: RouterHarness) -> None:
-    """After a share of the time: the replica may catch up."""
+async def test_lagging_follower_forwards_session_read_to_the_leader(harness: RouterHarness) -> None:
+    """The follower first waits for part of the timeout, in case it catches up."""
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
     assert (await harness.router.get(get(level=SESSION, session=token(revision=9)), context(harness))).found
     assert harness.forwarded == [("2", 1)]
 
 
-async def test_session_read_at_a_leader_that_lacks_a_write_is_not_weakened(harness: RouterHarness) -> None:
-    """An eventual write that only another replica holds: no read index brings it here, so it must not be served."""
+async def test_session_read_fails_if_the_leader_lacks_an_eventual_write(harness: RouterHarness) -> None:
+    """Only another replica has the write, so a read index cannot make it visible here."""
     with pytest.raises(Unavailable):
         await harness.router.get(get(level=SESSION, session=token(n2=5)), context(harness, 0.05))
 
 
-async def test_session_read_waits_until_the_write_arrives(harness: RouterHarness) -> None:
-    """Held is enough."""
+async def test_session_read_waits_until_the_eventual_write_arrives(harness: RouterHarness) -> None:
+    """The write only has to be pending on the replica, not applied."""
     reading = asyncio.ensure_future(
         harness.router.get(get(level=SESSION, session=token(n2=1)), context(harness))
     )
@@ -203,8 +195,8 @@ async def test_session_read_waits_until_the_write_arrives(harness: RouterHarness
     assert (await reading).value == b"seen"
 
 
-async def test_session_of_another_history_ends_its_wait_with_the_first_entry(harness: RouterHarness) -> None:
-    """An empty replica cannot tell at first; the session does not wait for an index that means nothing here."""
+async def test_session_of_another_generation_fails_at_the_first_entry(harness: RouterHarness) -> None:
+    """An empty replica does not know its generation yet. Once it does, the read stops waiting."""
     machine = harness.replica.machine
     history = machine.history
     machine.history = 0
@@ -221,18 +213,18 @@ async def test_session_of_another_history_ends_its_wait_with_the_first_entry(har
         await reading
 
 
-async def test_bounded_read_within_its_bound_is_served_here(harness: RouterHarness) -> None:
-    """The leader's bound is the age of its last quorum."""
+async def test_bounded_read_within_its_bound_is_served_locally(harness: RouterHarness) -> None:
+    """The leader's staleness is the age of its last quorum acknowledgement."""
     found = await harness.router.get(get(level=BOUNDED, max_staleness_ms=10_000), context(harness))
     assert (found.served.consistency, found.served.node) == (BOUNDED, "1")
     assert found.served.staleness_ms <= 10_000
 
 
 @pytest.mark.parametrize("hops", [0, 2])
-async def test_bounded_read_beyond_the_leaders_bound_asks_a_majority(
+async def test_stale_leader_confirms_with_a_quorum_for_a_bounded_read(
     harness: RouterHarness, hops: int
 ) -> None:
-    """Also on its last hop: the leader needs nobody to forward to."""
+    """This also works at the hop limit, because the leader does not forward."""
     harness.replica.raft.progress["2"].acked_at = harness.replica.raft.progress["3"].acked_at = (
         harness.loop.time() - 1.0
     )
@@ -242,10 +234,10 @@ async def test_bounded_read_beyond_the_leaders_bound_asks_a_majority(
 
 
 @pytest.mark.parametrize(("shards", "reads"), [(1, 1), (2, 4)])
-async def test_bounded_range_with_a_bound_below_a_round_trip_does_not_ask_for_ever(
+async def test_bounded_range_with_a_bound_below_the_round_trip_time_terminates(
     shards: int, reads: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each further round would be as old when it is answered: a shard is asked again once, if others had to be waited for."""
+    """Every further round would be just as stale, so each shard is read again at most once."""
     harness = RouterHarness(asyncio.get_running_loop(), shards)
     rounds = itertools.count(1)
     asked = []
@@ -272,10 +264,9 @@ async def test_bounded_range_with_a_bound_below_a_round_trip_does_not_ask_for_ev
     assert len(asked) == reads
 
 
-async def test_bounded_read_at_a_follower_without_a_bound_is_forwarded_or_refused(
+async def test_follower_with_unknown_staleness_forwards_or_rejects_a_bounded_read(
     harness: RouterHarness,
 ) -> None:
-    """Never weaker than asked."""
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
     assert (await harness.router.get(get(level=BOUNDED, max_staleness_ms=10), context(harness))).found
@@ -283,8 +274,7 @@ async def test_bounded_read_at_a_follower_without_a_bound_is_forwarded_or_refuse
         await harness.router.get(get(level=BOUNDED, max_staleness_ms=10), context(harness, hops=2))
 
 
-async def test_strong_read_at_a_follower_asks_the_leader_for_the_index(harness: RouterHarness) -> None:
-    """And is served here once that is applied."""
+async def test_strong_read_on_a_follower_waits_for_the_leaders_read_index(harness: RouterHarness) -> None:
     harness.follow("2")
     harness.index = 1
     assert (await harness.router.get(get(), context(harness))).served.node == "1"
@@ -293,10 +283,10 @@ async def test_strong_read_at_a_follower_asks_the_leader_for_the_index(harness: 
         await harness.router.get(get(), context(harness, 0.05))
 
 
-async def test_strong_read_whose_leader_is_deposed_meanwhile_asks_the_next_one(
+async def test_strong_read_retries_with_the_new_leader_after_a_leader_change(
     harness: RouterHarness,
 ) -> None:
-    """A shard that is handed over is not an error, also for callers that do not try again."""
+    """A leadership transfer must not fail reads, even for clients that do not retry."""
     harness.answers_rounds = False
     read = asyncio.ensure_future(harness.router.get(get(), context(harness)))
     await asyncio.sleep(0)
@@ -305,12 +295,11 @@ async def test_strong_read_whose_leader_is_deposed_meanwhile_asks_the_next_one(
     assert (await read).served.node == "1"
 
 
-# ---- ranges ---------------------------------------------------------------------------------------------------------
+# ---- ranges ----
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_range_in_pages_has_every_key_once(reverse: bool) -> None:
-    """The token of a page leads to the next, in both directions, over several shards."""
+async def test_paginated_range_over_several_shards_returns_every_key_once(reverse: bool) -> None:
     harness = RouterHarness(asyncio.get_running_loop(), shards=3)
     for number in range(7):
         await harness.router.put(put(b"k%d" % number), context(harness))
@@ -341,11 +330,11 @@ async def test_range_in_pages_has_every_key_once(reverse: bool) -> None:
     assert (counted.count, len(counted.items)) == (7, 0)
 
 
-async def test_range_backwards_shows_tentative_writes_in_their_places(harness: RouterHarness) -> None:
-    """Those that the replica holds, over committed rows and between them; a tentative deletion hides a row."""
+async def test_reverse_range_merges_tentative_writes_in_order(harness: RouterHarness) -> None:
+    """A tentative delete hides the committed row."""
     for key in (b"a", b"c", b"e"):
         await harness.router.put(put(key), context(harness))
-    harness.follow("")  # Nobody gives them a place in the log.
+    harness.follow("")  # Without a leader, the writes stay pending.
     for key in (b"b", b"f"):
         await harness.router.put(put(key, EVENTUAL), context(harness))
     await harness.router.delete(kv_pb2.DeleteRequest(key=b"c", consistency=EVENTUAL), context(harness))
@@ -360,10 +349,9 @@ async def test_range_backwards_shows_tentative_writes_in_their_places(harness: R
     ]
 
 
-async def test_range_backwards_reads_no_more_than_it_gives(
+async def test_reverse_range_scans_only_one_row_beyond_the_limit(
     harness: RouterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last ten of many keys cost ten rows, and the one that shows that there are more."""
     for number in range(200):
         await harness.router.put(put(b"k%03d" % number), context(harness))
     scan = range_router.scan
@@ -383,8 +371,8 @@ async def test_range_backwards_reads_no_more_than_it_gives(
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-async def test_range_whose_remote_part_was_cut_ends_where_that_does(reverse: bool) -> None:
-    """What follows the part's last key there is not known; the next page begins behind it."""
+async def test_range_page_ends_where_a_truncated_remote_page_ends(reverse: bool) -> None:
+    """The remote shard's keys after that point are unknown."""
     harness = RouterHarness(asyncio.get_running_loop(), shards=2)
     here = next(b"k%d" % number for number in range(1, 9) if harness.map.shard_of(b"k%d" % number) == 1)
     await harness.router.put(put(here), context(harness))
@@ -401,8 +389,8 @@ async def test_range_whose_remote_part_was_cut_ends_where_that_does(reverse: boo
     assert ([item.key for item in page.items], page.next_page_token) == ([here, beyond], b"")
 
 
-async def test_range_backwards_with_a_node_of_an_older_version_is_refused(harness: RouterHarness) -> None:
-    """It does not know the field, and would give the first keys for the last."""
+async def test_reverse_range_through_an_older_node_is_rejected(harness: RouterHarness) -> None:
+    """The older node ignores `reverse` and would return the first keys instead of the last."""
     harness.follow("2")
     harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=b"a")])
     with pytest.raises(Unavailable, match="older version"):
@@ -423,19 +411,18 @@ async def test_range_backwards_with_a_node_of_an_older_version_is_refused(harnes
         (b"x{a}y", True),
     ],
 )
-def test_range_by_a_complete_tag_asks_one_shard(prefix: bytes, one_shard: bool) -> None:
-    """An empty tag is none: such keys are spread over all shards."""
+def test_prefix_with_a_complete_hash_tag_maps_to_one_shard(prefix: bytes, one_shard: bool) -> None:
+    """An empty tag does not count, so such keys are spread over all shards."""
     shards = shards_of_prefix(prefix, 16)
     assert (len(shards) == 1) is one_shard
     for suffix in (b"", b"1", b"}2", b"{3}"):
         assert shard_of(prefix + suffix, 16) in shards or (not prefix + suffix)
 
 
-# ---- operations -----------------------------------------------------------------------------------------------------
+# ---- operations ----
 
 
-def test_operation_of_each_state_is_told(harness: RouterHarness) -> None:
-    """Applied, superseded, settled, pending, unknown."""
+def test_operation_state_is_applied_settled_or_unknown(harness: RouterHarness) -> None:
     machine = harness.replica.machine
     machine.sequenced[Origin("2", 1)] = 3
     machine.placed.append((Origin("2", 1), 3, 8, b"k"))
@@ -450,21 +437,21 @@ def test_operation_of_each_state_is_told(harness: RouterHarness) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "99.n.1.1", "-1.n.1.1", "0.n.1.x"])
-async def test_operation_id_that_is_none_is_refused(harness: RouterHarness, text: str) -> None:
-    """With the field's name."""
+async def test_malformed_operation_id_is_rejected(harness: RouterHarness, text: str) -> None:
     with pytest.raises(InvalidRequest) as error:
         await harness.router.operation(kv_pb2.OperationRequest(operation_id=text), context(harness))
     assert error.value.field == "operation_id"
 
 
-def test_stand_is_a_leader_with_one_entry(harness: RouterHarness) -> None:
-    """What the other tests begin with."""
+def test_harness_starts_as_a_leader_with_one_entry(harness: RouterHarness) -> None:
     assert isinstance(harness.replica, Replica)
     assert (harness.replica.is_leader, harness.replica.applied) == (True, 1)
 
 
-async def test_operation_that_is_pending_here_is_asked_of_the_leader(harness: RouterHarness) -> None:
-    """The leader has applied the most: so answers of different nodes do not go back in time."""
+async def test_state_of_a_locally_pending_operation_is_fetched_from_the_leader(
+    harness: RouterHarness,
+) -> None:
+    """The leader has applied the most, so the state does not regress when a client switches nodes."""
     harness.follow("2")
     written = await harness.router.put(put(level=EVENTUAL), context(harness))
     harness.answer = kv_pb2.OperationResponse(state=kv_pb2.OPERATION_STATE_APPLIED, revision=9)

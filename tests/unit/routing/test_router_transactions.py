@@ -1,4 +1,4 @@
-"""Single operations beside transactions: what waits for locked keys, what does not, what is shown meanwhile."""
+"""Tests of single-key operations and ranges that run concurrently with transactions, and of retries."""
 
 from __future__ import annotations
 
@@ -26,38 +26,38 @@ CLIENT = bytes(16)
 def write(
     harness: TwoPhaseHarness, key: bytes, value: bytes = b"v", level: int = STRONG, **fields: Any
 ) -> asyncio.Task[Any]:
-    """A put begins."""
-    one = kv_pb2.PutRequest(key=key, value=value, consistency=level, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.router.put(one, harness.context()))
+    """Start a put."""
+    message = kv_pb2.PutRequest(key=key, value=value, consistency=level, **fields)  # type: ignore[arg-type]
+    return asyncio.ensure_future(harness.router.put(message, harness.context()))
 
 
 def read(harness: TwoPhaseHarness, key: bytes, level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
-    """A get begins."""
-    one = kv_pb2.GetRequest(key=key, consistency=level, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.router.get(one, harness.context()))
+    """Start a get."""
+    message = kv_pb2.GetRequest(key=key, consistency=level, **fields)  # type: ignore[arg-type]
+    return asyncio.ensure_future(harness.router.get(message, harness.context()))
 
 
 def scan(harness: TwoPhaseHarness, level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
-    """A range of shard 0 begins."""
-    one = kv_pb2.RangeRequest(shard=0, consistency=level, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.ranges.range(one, harness.context()))
+    """Start a range read on shard 0."""
+    message = kv_pb2.RangeRequest(shard=0, consistency=level, **fields)  # type: ignore[arg-type]
+    return asyncio.ensure_future(harness.ranges.range(message, harness.context()))
 
 
 def token(revision: int) -> bytes:
-    """A session that has seen so much of shard 0."""
-    made = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(shard=0, revision=revision)])
-    return made.SerializeToString()
+    """Return a session token that has seen shard 0 up to `revision`."""
+    session_token = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(shard=0, revision=revision)])
+    return session_token.SerializeToString()
 
 
-# ---- reads ----------------------------------------------------------------------------------------------------------
+# ---- reads ----
 
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"new"), (False, b"old")])
 @simulated
-async def test_strong_read_of_a_locked_key_waits_for_the_end(
+async def test_strong_read_of_a_locked_key_waits_for_the_transaction(
     harness: TwoPhaseHarness, commit: bool, value: bytes
 ) -> None:
-    """The transaction's client may have been answered already: the decision is in another shard's log."""
+    """The transaction may already be committed in another shard's log and acknowledged to its client."""
     key = harness.key(0)
     await write(harness, key, b"old")
     await harness.lock(ONE, put(key, b"new"))
@@ -70,8 +70,7 @@ async def test_strong_read_of_a_locked_key_waits_for_the_end(
 
 
 @simulated
-async def test_strong_read_of_a_key_that_others_read_does_not_wait(harness: TwoPhaseHarness) -> None:
-    """Shared locks are in no reader's way."""
+async def test_strong_read_does_not_wait_for_shared_locks(harness: TwoPhaseHarness) -> None:
     key = harness.key(0)
     await write(harness, key, b"old")
     await harness.lock(ONE, get(key))
@@ -79,8 +78,7 @@ async def test_strong_read_of_a_key_that_others_read_does_not_wait(harness: TwoP
 
 
 @simulated
-async def test_strong_read_past_its_deadline_names_the_transaction(harness: TwoPhaseHarness) -> None:
-    """And is never weakened."""
+async def test_timed_out_strong_read_names_the_transaction(harness: TwoPhaseHarness) -> None:
     key = harness.key(0)
     await harness.lock(ONE, put(key))
     with pytest.raises(DeadlineExpired, match=str(ONE)):
@@ -88,8 +86,8 @@ async def test_strong_read_past_its_deadline_names_the_transaction(harness: TwoP
 
 
 @simulated
-async def test_strong_range_over_a_locked_key_waits_for_the_end(harness: TwoPhaseHarness) -> None:
-    """Also where the key does not exist yet; a range beside it goes on."""
+async def test_strong_range_over_a_locked_key_waits_for_the_transaction(harness: TwoPhaseHarness) -> None:
+    """The key does not exist yet. A range that excludes the key does not wait."""
     key = harness.key(0, b"m")
     await harness.lock(ONE, put(key, b"new"))
     reading = scan(harness, prefix=key[:3])
@@ -102,8 +100,10 @@ async def test_strong_range_over_a_locked_key_waits_for_the_end(harness: TwoPhas
 
 @pytest.mark.parametrize("remove", [False, True])
 @simulated
-async def test_strong_page_is_one_state_of_its_shard(harness: TwoPhaseHarness, remove: bool) -> None:
-    """A vote came after the read's index, and a newer row after the vote: with that row, the page must have the vote's, too."""
+async def test_strong_page_is_a_consistent_snapshot_of_its_shard(
+    harness: TwoPhaseHarness, remove: bool
+) -> None:
+    """A prepare follows the read index, and a put follows the prepare. The page must include both."""
     early = harness.key(0, b"a")
     late = harness.key(0, b"z")
     await write(harness, early, b"old")
@@ -125,35 +125,34 @@ async def test_strong_page_is_one_state_of_its_shard(harness: TwoPhaseHarness, r
 
 
 @simulated
-async def test_strong_range_beside_transactions_that_never_pause_ends_soon(harness: TwoPhaseHarness) -> None:
-    """Each of them votes before the one before has ended, so there is never a moment without: the next ones wait for the
-    page."""
+async def test_strong_range_is_not_starved_by_overlapping_transactions(harness: TwoPhaseHarness) -> None:
+    """Some transaction is always prepared, so new ones have to wait for the page."""
 
-    async def write_on(name: bytes, first: int) -> None:
+    async def keep_writing(name: bytes, first: int) -> None:
         await asyncio.sleep(0.005 * first)
         for number in range(first, 2000, 2):
-            one = txn(number, harness.local.locks.age().start)
+            transaction = txn(number, harness.local.locks.age().start)
             part_of = part(put(harness.key(0, name), b"%d" % number))
             voting = PrepareRequest(
-                transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=part_of
+                transaction=named(transaction), shard=0, anchor=0, participants=[0, 1], part=part_of
             )
             await harness.two_phase.participants.serve(voting)
             await asyncio.sleep(0.01)
-            await harness.decide(one)
+            await harness.decide(transaction)
 
-    writing = [asyncio.ensure_future(write_on(name, first)) for first, name in enumerate((b"a", b"z"), 1)]
+    writing = [asyncio.ensure_future(keep_writing(name, first)) for first, name in enumerate((b"a", b"z"), 1)]
     await asyncio.sleep(0.1)
     begun = harness.loop.time()
     page = await scan(harness)
     assert (len(page.items), [served.node for served in page.served]) == (2, ["1"])
     assert harness.loop.time() - begun < 0.2
-    for one in writing:
-        one.cancel()
+    for task in writing:
+        task.cancel()
 
 
 @simulated
-async def test_token_of_a_strong_page_covers_what_the_page_shows(harness: TwoPhaseHarness) -> None:
-    """Else the session's next read, at another replica, could go back behind it."""
+async def test_token_of_a_strong_page_covers_everything_in_the_page(harness: TwoPhaseHarness) -> None:
+    """Otherwise the session's next read, on another replica, could return older data."""
     early = harness.key(0, b"a")
     late = harness.key(0, b"z")
     await write(harness, early, b"old")
@@ -174,32 +173,30 @@ async def test_token_of_a_strong_page_covers_what_the_page_shows(harness: TwoPha
 
 
 @simulated
-async def test_session_read_waits_for_votes_that_its_token_covers(harness: TwoPhaseHarness) -> None:
-    """A transaction's answer carries its votes' indexes: with an older token it does not wait, in a range neither."""
+async def test_session_read_waits_only_for_prepares_that_its_token_covers(harness: TwoPhaseHarness) -> None:
     key = harness.key(0)
     vote = await harness.lock(ONE, put(key, b"new"))
-    behind = [
+    older = [
         read(harness, key, SESSION, session=token(vote.index - 1)),
         scan(harness, SESSION, session=token(vote.index - 1)),
     ]
-    behind.append(read(harness, key, SESSION))
+    older.append(read(harness, key, SESSION))
     covering = [
         read(harness, key, SESSION, session=token(vote.index)),
         scan(harness, SESSION, session=token(vote.index)),
     ]
     await asyncio.sleep(0.5)
-    assert ([one.done() for one in behind], [one.done() for one in covering]) == ([True] * 3, [False] * 2)
+    assert ([task.done() for task in older], [task.done() for task in covering]) == ([True] * 3, [False] * 2)
     await harness.decide(ONE)
-    found, page = [await one for one in covering]
+    found, page = [await task for task in covering]
     assert (found.value, page.items[0].value) == (b"new", b"new")
 
 
 @pytest.mark.parametrize(("level", "waits"), [(BOUNDED, True), (EVENTUAL, False)])
 @simulated
-async def test_weaker_read_of_a_locked_key_waits_as_its_level_says(
+async def test_bounded_read_waits_for_a_lock_and_eventual_read_does_not(
     harness: TwoPhaseHarness, level: int, waits: bool
 ) -> None:
-    """A bounded read by what is applied here; an eventual one never."""
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"new"))
     bound = {"max_staleness_ms": 60_000} if level == BOUNDED else {}
@@ -210,17 +207,17 @@ async def test_weaker_read_of_a_locked_key_waits_as_its_level_says(
     assert (await reading).found is waits
 
 
-# ---- eventual writes that wait --------------------------------------------------------------------------------------
+# ---- eventual writes blocked by locks ----
 
 
 @pytest.mark.parametrize(
     ("commit", "state"), [(False, kv_pb2.OPERATION_STATE_APPLIED), (True, kv_pb2.OPERATION_STATE_SUPERSEDED)]
 )
 @simulated
-async def test_eventual_write_that_waits_for_a_transaction_is_pending(
+async def test_eventual_write_blocked_by_a_transaction_is_pending(
     harness: TwoPhaseHarness, commit: bool, state: int
 ) -> None:
-    """It has its place in the log, and no effect yet; then it has one, or the transaction's write is the stronger."""
+    """The write is in the log. It is applied if the transaction aborts, and superseded if it commits."""
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"strong"))
     written = await write(harness, key, b"eventual", EVENTUAL)
@@ -234,8 +231,8 @@ async def test_eventual_write_that_waits_for_a_transaction_is_pending(
 
 
 @simulated
-async def test_eventual_write_that_waits_is_shown_as_tentative(harness: TwoPhaseHarness) -> None:
-    """To its session and to eventual reads, in ranges too; a token that saw it covers its place in the log."""
+async def test_blocked_eventual_write_is_visible_as_tentative(harness: TwoPhaseHarness) -> None:
+    """Session and eventual reads see the write, and their tokens cover its log index."""
     key = harness.key(0)
     await write(harness, key, b"old")
     await harness.lock(ONE, get(key))
@@ -256,12 +253,11 @@ async def test_eventual_write_that_waits_is_shown_as_tentative(harness: TwoPhase
     assert (await read(harness, key)).value == b"waiting"
 
 
-# ---- requests that execute once -------------------------------------------------------------------------------------
+# ---- deduplication by request id ----
 
 
 @simulated
-async def test_retry_of_a_put_or_delete_is_answered_as_the_first(harness: TwoPhaseHarness) -> None:
-    """Whatever was written since."""
+async def test_retried_put_or_delete_returns_the_first_result(harness: TwoPhaseHarness) -> None:
     key = harness.key(0)
     first = await write(harness, key, request=request(CLIENT, 1, started=1 << 16))
     removal = kv_pb2.DeleteRequest(key=key, consistency=STRONG, request=request(CLIENT, 2, started=1 << 16))
@@ -274,8 +270,8 @@ async def test_retry_of_a_put_or_delete_is_answered_as_the_first(harness: TwoPha
 
 
 @simulated
-async def test_retry_of_a_put_that_compared_in_vain_fails_as_the_first(harness: TwoPhaseHarness) -> None:
-    """Though it would hold by now; and a request too old is refused as that, with a clock to go on with."""
+async def test_retried_put_repeats_its_compare_failure(harness: TwoPhaseHarness) -> None:
+    """The comparison would succeed by now. An acknowledged request id is rejected as expired."""
     key = harness.key(0)
     with pytest.raises(CompareFailed):
         await write(harness, key, if_revision=2, request=request(CLIENT, 5, acknowledged=4, started=1 << 16))
@@ -289,8 +285,7 @@ async def test_retry_of_a_put_that_compared_in_vain_fails_as_the_first(harness: 
 
 
 @simulated
-async def test_write_that_waited_for_a_lock_executes_once(harness: TwoPhaseHarness) -> None:
-    """Two attempts wait at the same time: the second gets the first's answer."""
+async def test_duplicate_writes_waiting_for_a_lock_execute_once(harness: TwoPhaseHarness) -> None:
     key = harness.key(0)
     await harness.lock(ONE, put(key))
     attempts = [write(harness, key, request=request(CLIENT, 1, started=1 << 16)) for _ in range(2)]
@@ -305,8 +300,10 @@ async def test_write_that_waited_for_a_lock_executes_once(harness: TwoPhaseHarne
 
 @pytest.mark.parametrize("shards", [1, 2])
 @simulated
-async def test_transaction_under_the_name_of_a_put_is_refused(harness: TwoPhaseHarness, shards: int) -> None:
-    """Its result would be none of a transaction; at once, not when the time is over, and nothing is left locked."""
+async def test_transaction_reusing_the_request_id_of_a_put_is_rejected(
+    harness: TwoPhaseHarness, shards: int
+) -> None:
+    """The request fails before its deadline and leaves no locks."""
     keys = [harness.key(shard) for shard in range(shards)]
     name = request(CLIENT, 1, started=1 << 16)
     await write(harness, keys[0], b"first", request=name)
@@ -323,8 +320,9 @@ async def test_transaction_under_the_name_of_a_put_is_refused(harness: TwoPhaseH
 
 @pytest.mark.parametrize("shards", [1, 2])
 @simulated
-async def test_put_under_the_name_of_a_transaction_is_refused(harness: TwoPhaseHarness, shards: int) -> None:
-    """Likewise."""
+async def test_put_reusing_the_request_id_of_a_transaction_is_rejected(
+    harness: TwoPhaseHarness, shards: int
+) -> None:
     keys = [harness.key(shard) for shard in range(shards)]
     name = request(CLIENT, 1, started=1 << 16)
     await harness.two_phase.router.txn(

@@ -1,4 +1,4 @@
-"""Session tokens: no replica answers a session with less than it has seen."""
+"""Tests of session tokens, which keep a replica from serving a session older data than it has seen."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.steps import count_steps
 
 @pytest.fixture
 def replica() -> Replica:
-    """Node 1 of three leads; it has applied entry 1, and holds its own eventual write 1."""
+    """Return the leader of three nodes, with entry 1 applied and its own eventual write 1 pending."""
     cluster = PureCluster(3)
     cluster.time = 10.0
     cluster.start_all()
@@ -32,7 +32,7 @@ def replica() -> Replica:
 
 
 def position(shard: int = 0, revision: int = 0, **origins: int) -> kv_pb2.SessionPosition:
-    """What a session has seen: `n1=3` is write 3 of node "1" in its first life."""
+    """Return a session position. `n1=3` means write 3 of node "1" in its first incarnation."""
     seen = kv_pb2.SessionPosition(shard=shard, revision=revision)
     for name, sequence in origins.items():
         seen.origins.add(node=name[1:], incarnation=1, sequence=sequence)
@@ -53,15 +53,14 @@ def position(shard: int = 0, revision: int = 0, **origins: int) -> kv_pb2.Sessio
         (position(revision=2, n1=1), False),
     ],
 )
-def test_session_is_served_by_a_replica_that_has_all_it_saw(
+def test_replica_serves_a_session_only_if_it_has_everything_the_session_saw(
     replica: Replica, seen: kv_pb2.SessionPosition | None, expected: bool
 ) -> None:
-    """Applied, or held: of each origin."""
     assert session.is_served_by(replica, seen) is expected
 
 
-def test_token_advanced_keeps_the_most_of_everything(replica: Replica) -> None:
-    """Other shards' positions stay; what the replica has applied needs no origin any more."""
+def test_advance_keeps_the_maximum_of_each_position(replica: Replica) -> None:
+    """Other shards' positions are kept, and origins whose writes are all applied are dropped."""
     replica.machine.sequenced[Origin("3", 1)] = 5
     before = kv_pb2.SessionToken(positions=[position(revision=7, n3=5, n2=4), position(shard=3, revision=9)])
     after = session.decode(
@@ -75,18 +74,15 @@ def test_token_advanced_keeps_the_most_of_everything(replica: Replica) -> None:
     assert session.position(after, 3) == position(shard=3, revision=9)
 
 
-def test_token_of_a_plain_operation_is_its_revision(replica: Replica) -> None:
-    """The common case."""
+def test_token_of_a_simple_operation_has_no_origins(replica: Replica) -> None:
     token = session.decode(session.advance(b"", replica, 1, 5, {}, 0))
     (seen,) = token.positions
     assert (seen.revision, seen.history, list(seen.origins)) == (5, replica.machine.history, [])
 
 
 @pytest.mark.parametrize(("behind", "refused"), [(0, False), (1, True), (-1, True)])
-def test_session_of_another_history_is_refused_whatever_its_index(
-    replica: Replica, behind: int, refused: bool
-) -> None:
-    """A cluster that was made anew under the same name has none of what the session saw, also when it has grown as long."""
+def test_session_of_another_generation_is_rejected(replica: Replica, behind: int, refused: bool) -> None:
+    """A cluster that was recreated with the same name lacks the session's data, whatever its log length."""
     seen = position(revision=1)
     seen.history = replica.machine.history - behind
     with (
@@ -97,8 +93,8 @@ def test_session_of_another_history_is_refused_whatever_its_index(
         session.check_history(replica, seen)
 
 
-def test_session_without_a_history_or_at_a_replica_without_one_is_not_refused(replica: Replica) -> None:
-    """An empty replica, which may still get its entries, knows nothing that could contradict."""
+def test_generation_is_not_checked_if_session_or_replica_has_none(replica: Replica) -> None:
+    """An empty replica may still receive the entries that the session saw."""
     session.check_history(replica, position(revision=9))
     seen = position(revision=1)
     seen.history = 7
@@ -106,15 +102,15 @@ def test_session_without_a_history_or_at_a_replica_without_one_is_not_refused(re
     session.check_history(replica, seen)
 
 
-def test_tokens_joined_by_concatenation_mean_the_most_of_both() -> None:
-    """Clients join the tokens of overlapping operations so."""
+def test_concatenated_tokens_merge_to_the_maximum() -> None:
+    """Clients combine the tokens of concurrent operations by concatenating them."""
     one = kv_pb2.SessionToken(positions=[position(revision=3, n1=2)]).SerializeToString()
     two = kv_pb2.SessionToken(positions=[position(revision=2, n1=4, n2=1)]).SerializeToString()
     assert session.position(session.decode(one + two), 0) == position(revision=3, n1=4, n2=1)
 
 
-def test_tokens_joined_into_one_name_each_shard_once() -> None:
-    """A session that goes on for long does not grow; nothing that any of them covered is lost."""
+def test_joined_tokens_list_each_shard_once() -> None:
+    """The token of a long session must not grow."""
     one = kv_pb2.SessionToken(
         positions=[position(revision=3, n1=2), position(shard=4, revision=1)]
     ).SerializeToString()
@@ -127,15 +123,14 @@ def test_tokens_joined_into_one_name_each_shard_once() -> None:
 
 
 @pytest.mark.parametrize("token", [b"\xff", b"\x0a\x05ab", bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)])
-def test_bytes_that_are_no_token_are_refused(token: bytes) -> None:
-    """With the field's name."""
+def test_malformed_token_is_rejected(token: bytes) -> None:
     with pytest.raises(InvalidRequest) as error:
         session.decode(token)
     assert error.value.field == "session"
 
 
-def test_tokens_that_name_very_many_shards_are_read_in_one_pass(replica: Replica) -> None:
-    """A client's token of 64 KiB must not hold the event loop for seconds, joined with others or carried on by an answer."""
+def test_tokens_with_many_shards_are_processed_in_linear_time(replica: Replica) -> None:
+    """A 64 KiB token from a client must not block the event loop for seconds."""
 
     def read(shards: int) -> None:
         token = kv_pb2.SessionToken(

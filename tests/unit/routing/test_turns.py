@@ -1,4 +1,4 @@
-"""Whose turn it is with a hot key; on the real driver, in virtual time."""
+"""Tests of the contention queue for hot keys, on a real driver in virtual time."""
 
 from __future__ import annotations
 
@@ -18,39 +18,39 @@ A, B, C, D = (name * 16 for name in (b"a", b"b", b"c", b"d"))
 
 
 def read(
-    harness: TwoPhaseHarness, transaction: bytes, *, wait: bool = True, **how: int
+    harness: TwoPhaseHarness, transaction: bytes, *, wait: bool = True, **fields: int
 ) -> asyncio.Task[kv_pb2.GetResponse]:
-    """A transaction reads the hot key."""
-    turn = kv_pb2.Turn(transaction=transaction, wait=wait, **how)  # type: ignore[arg-type]
+    """Start a read of the hot key on behalf of `transaction`."""
+    turn = kv_pb2.Turn(transaction=transaction, wait=wait, **fields)  # type: ignore[arg-type]
     request = kv_pb2.GetRequest(key=harness.key(0), consistency=STRONG, turn=turn)
     return asyncio.ensure_future(harness.router.get(request, harness.context()))
 
 
-async def settled(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
-    """Which of them have their answers now."""
+async def completed(*reading: asyncio.Task[kv_pb2.GetResponse]) -> list[bool]:
+    """Run the event loop briefly and return which of the reads have completed."""
     await turns()
-    return [one.done() for one in reading]
+    return [each.done() for each in reading]
 
 
 @simulated
-async def test_first_attempts_go_on_as_long_as_nobody_stands_in_line(harness: TwoPhaseHarness) -> None:
-    """Most transactions meet nobody: a turn costs them nothing, and leaves nothing behind."""
-    await asyncio.gather(*(read(harness, one, wait=False) for one in (A, B, C)))
+async def test_first_attempts_do_not_wait_or_create_a_queue(harness: TwoPhaseHarness) -> None:
+    """Most transactions are uncontended and must not pay for the queue."""
+    await asyncio.gather(*(read(harness, each, wait=False) for each in (A, B, C)))
     assert harness.local.turns.lines() == []
 
 
 @simulated
-async def test_transactions_in_line_read_one_after_the_other(harness: TwoPhaseHarness) -> None:
-    """Each when the one before has ended; who does not want to wait hears that others do."""
+async def test_queued_transactions_read_one_at_a_time(harness: TwoPhaseHarness) -> None:
+    """A read that does not want to wait fails with `Conflict` while others are queued."""
     await read(harness, A)
     second = read(harness, B)
     third = read(harness, C)
-    assert await settled(second, third) == [False, False]
+    assert await completed(second, third) == [False, False]
     with pytest.raises(Conflict, match="stand in line"):
         await read(harness, D, wait=False)
     assert [(shard, count) for shard, _, count, _ in harness.local.turns.lines()] == [(0, 2)]
     harness.local.turns.end(A)
-    assert await settled(second, third) == [True, False]
+    assert await completed(second, third) == [True, False]
     harness.local.turns.end(B)
     await third
     harness.local.turns.end(C)
@@ -58,21 +58,20 @@ async def test_transactions_in_line_read_one_after_the_other(harness: TwoPhaseHa
 
 
 @simulated
-async def test_who_has_waited_longest_comes_first(harness: TwoPhaseHarness) -> None:
-    """Also who asks again: it says how long ago it began."""
+async def test_longest_waiting_transaction_goes_first(harness: TwoPhaseHarness) -> None:
+    """A retry keeps its priority by reporting how long it has already waited."""
     await read(harness, A)
     young = read(harness, B)
     old = read(harness, C, waited_ms=900)
     await turns()
     harness.local.turns.end(A)
-    assert await settled(young, old) == [False, True]
+    assert await completed(young, old) == [False, True]
     harness.local.turns.end(C)
     await young
 
 
 @simulated
-async def test_turn_of_a_dead_client_ends(harness: TwoPhaseHarness) -> None:
-    """After half a second, which is all that it costs the others."""
+async def test_reservation_of_a_dead_client_expires(harness: TwoPhaseHarness) -> None:
     await read(harness, A)
     begun = harness.loop.time()
     await read(harness, B)
@@ -80,51 +79,50 @@ async def test_turn_of_a_dead_client_ends(harness: TwoPhaseHarness) -> None:
 
 
 @simulated
-async def test_commit_that_names_the_transaction_ends_its_turn(harness: TwoPhaseHarness) -> None:
-    """Inside one shard, and over several."""
+async def test_commit_releases_the_reservation(harness: TwoPhaseHarness) -> None:
+    """The test covers both a single-shard and a cross-shard commit."""
     keys = [harness.key(shard) for shard in (0, 1)]
-    for count, one, following in ((1, A, B), (2, B, C)):
+    for count, each, following in ((1, A, B), (2, B, C)):
         begun = harness.loop.time()
-        await read(harness, one)
+        await read(harness, each)
         waiting = read(harness, following)
         await turns()
         puts = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key)) for key in keys[:count]]
-        await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=puts, turn=one), harness.context())
+        await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=puts, turn=each), harness.context())
         await waiting
         assert harness.loop.time() < begun + TURN
 
 
 @simulated
-async def test_vote_in_another_shard_ends_no_turn(harness: TwoPhaseHarness) -> None:
-    """The key is not locked yet: who read it now would read in vain."""
+async def test_prepare_in_another_shard_keeps_the_reservation(harness: TwoPhaseHarness) -> None:
+    """The hot key is not locked yet, so the next transaction would read a value that is about to change."""
     await read(harness, A)
     waiting = read(harness, B)
     await turns()
-    for shard, goes_on in ((1, False), (0, True)):
+    for shard, proceeds in ((1, False), (0, True)):
         work = part(put(harness.key(shard)))
         prepare = PrepareRequest(
             transaction=named(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A
         )
         await harness.two_phase.participants.serve(prepare)
         await harness.decide(txn(1), shard=shard)
-        assert await settled(waiting) == [goes_on]
+        assert await completed(waiting) == [proceeds]
 
 
 @simulated
-async def test_transaction_that_ends_without_a_commit_says_so(harness: TwoPhaseHarness) -> None:
-    """And the next one goes on at once."""
+async def test_transaction_can_release_its_reservation_without_committing(harness: TwoPhaseHarness) -> None:
     await read(harness, A)
     waiting = read(harness, B)
     await turns()
     await read(harness, A, wait=False, over=True)
-    assert await settled(waiting) == [True]
+    assert await completed(waiting) == [True]
 
 
 @simulated
-async def test_line_that_is_longer_than_the_callers_time_is_refused_at_once(harness: TwoPhaseHarness) -> None:
-    """With a time to come back: the latest turns say what a turn takes."""
+async def test_read_is_rejected_if_the_estimated_wait_exceeds_its_budget(harness: TwoPhaseHarness) -> None:
+    """The estimate comes from recent reservations and is returned as the retry delay."""
     await read(harness, A)
-    others = [read(harness, one) for one in (B, C)]
+    others = [read(harness, each) for each in (B, C)]
     await asyncio.sleep(0.4)
     harness.local.turns.end(A)
     await turns()
@@ -132,15 +130,15 @@ async def test_line_that_is_longer_than_the_callers_time_is_refused_at_once(harn
         await read(harness, D, within_ms=700)
     assert refused.value.retry_after_ms == pytest.approx(800, abs=5)
     patient = read(harness, D, within_ms=900)
-    for one in (B, C):
+    for each in (B, C):
         await turns()
-        harness.local.turns.end(one)
+        harness.local.turns.end(each)
     await asyncio.gather(patient, *others)
 
 
 @simulated
-async def test_caller_in_line_asks_again_after_a_while(harness: TwoPhaseHarness) -> None:
-    """So it finds out when the node is frozen, and another one leads."""
+async def test_queued_read_returns_conflict_after_the_maximum_wait(harness: TwoPhaseHarness) -> None:
+    """The client then retries, which lets it notice a frozen node and find the new leader."""
     await read(harness, A)
     begun = harness.loop.time()
     waiting = read(harness, B)
@@ -153,8 +151,7 @@ async def test_caller_in_line_asks_again_after_a_while(harness: TwoPhaseHarness)
 
 
 @simulated
-async def test_who_stands_in_line_at_a_node_that_leads_no_more_is_sent_away(harness: TwoPhaseHarness) -> None:
-    """At once: the new leader has a line of its own."""
+async def test_queued_read_fails_immediately_when_leadership_is_lost(harness: TwoPhaseHarness) -> None:
     await read(harness, A)
     waiting = read(harness, B)
     await turns()
@@ -164,8 +161,8 @@ async def test_who_stands_in_line_at_a_node_that_leads_no_more_is_sent_away(harn
 
 
 @simulated
-async def test_caller_that_leaves_as_its_turn_comes_keeps_nobody_waiting(harness: TwoPhaseHarness) -> None:
-    """And neither does one that leaves before."""
+async def test_cancelled_waiters_do_not_block_the_queue(harness: TwoPhaseHarness) -> None:
+    """One waiter is cancelled while it is queued, and another just as it gets the reservation."""
     await read(harness, A)
     leaving = read(harness, B)
     also = read(harness, C)
@@ -175,4 +172,4 @@ async def test_caller_that_leaves_as_its_turn_comes_keeps_nobody_waiting(harness
     await turns()
     harness.local.turns.end(A)
     leaving.cancel()
-    assert await settled(waiting) == [True]
+    assert await completed(waiting) == [True]

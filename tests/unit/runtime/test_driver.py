@@ -1,4 +1,4 @@
-"""The driver's duties (`kvnode.protocol.ready`): what leaves before, and what after the disk."""
+"""Tests that the driver follows the contract in `kvnode.protocol.ready`, whose steps the tests cite."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ pytestmark = pytest.mark.interpreted
 
 
 class SlowWorker:
-    """A log thread that ends a write when the test says so."""
+    """A fake WAL thread whose writes stay in flight until the test completes them."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self.writes: list[tuple[list[Any], asyncio.Future[None]]] = []
 
     def submit(self, function: Callable[..., Any], records: Any, times: Any) -> asyncio.Future[None]:
-        """Keeps the batch."""
+        """Record the batch and return a future for the test to complete."""
         future: asyncio.Future[None] = self._loop.create_future()
         self.writes.append((list(records), future))
         return future
 
     def close(self) -> None:
-        """Nothing waits."""
+        """Do nothing."""
 
 
 class ScriptedReplica:
-    """A core that gives out prepared `Ready`s, and notes what it is told."""
+    """A fake replica that returns scripted `Ready` objects and records the driver's callbacks."""
 
     shard = 0
 
@@ -51,7 +51,7 @@ class ScriptedReplica:
         self.commit = 0
         self.applied = 0
         self.due: list[Ready] = []
-        self.told: list[DurableMark] = []
+        self.durable: list[DurableMark] = []
         self.raft = self.machine = self
         self.events = EventBuffer()
         self.role = Role.FOLLOWER
@@ -61,7 +61,7 @@ class ScriptedReplica:
         self.stalled: list[bool] = []
 
     def ready(self, now: float) -> Ready:
-        """The next one."""
+        """Return the next scripted `Ready`, or raise it if it is an exception."""
         if not self.due:
             return ready()
         due = self.due.pop(0)
@@ -70,35 +70,32 @@ class ScriptedReplica:
         return due
 
     def on_durable(self, mark: DurableMark, now: float) -> None:
-        """Noted."""
-        self.told.append(mark)
+        self.durable.append(mark)
 
     def on_time(self, now: float) -> None:
-        """Nothing is due."""
+        """Do nothing."""
 
     def on_disk_full(self, full: bool) -> None:
-        """Noted."""
         self.full.append(full)
 
     def on_disk_stalled(self, stalled: bool, now: float) -> None:
-        """Noted."""
         self.stalled.append(stalled)
 
 
 def ready(index: int = 0, **fields: Any) -> Ready:
-    """A `Ready` with an entry to write, if `index` is given."""
+    """Return a `Ready` with `fields` set and, if `index` is not 0, one entry to write."""
     options: dict[str, Any] = {
         "entries": (Entry(index, 1, 1, b""),) if index else (),
         "durable": DurableMark(index, 1, 0, ()) if index else None,
     }
-    made = Ready(1e12)
+    result = Ready(1e12)
     for name, value in (options | fields).items():
-        setattr(made, name, value)
-    return made
+        setattr(result, name, value)
+    return result
 
 
-class Stage:
-    """A driver with everything around it under the test's hand."""
+class Harness:
+    """A driver with a scripted replica and a fake WAL thread. The harness is also its outbox."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -111,36 +108,32 @@ class Stage:
         self.driver = make_driver({0: replica}, _Log(), worker, self.loop, self.fatal.append, self)
 
     def send(self, shard: int, to: str, message: object) -> None:
-        """Noted."""
         self.sent.append(message)
 
     def want_append(self, shard: int, to: str) -> None:
-        """Noted."""
         self.sent.append(("append", to))
 
     def want_snapshot(self, shard: int, to: str) -> None:
-        """Noted."""
+        """Do nothing."""
 
     def want_eventual(self, at_once: bool) -> None:
-        """Noted."""
         self.sent.append("eventual")
 
     def pump(self) -> None:
-        """Everything wanted has been told already."""
+        """Do nothing."""
 
     def want_round(self) -> None:
-        """Noted."""
         self.sent.append("round")
 
     async def turn(self, *due: Any) -> None:
-        """The shard has these `Ready`s; a few turns of the loop."""
+        """Queue the `Ready` objects, wake the driver, and run a few event loop iterations."""
         self.replica.due.extend(due)
         self.driver.wake(0)
         for _ in range(4):
             await asyncio.sleep(0)
 
     async def written(self, error: BaseException | None = None) -> None:
-        """The oldest write ends."""
+        """Complete the oldest write in flight, with `error` if one is given."""
         _, future = self.worker.writes.pop(0)
         if error is not None:
             future.set_exception(error)
@@ -150,7 +143,6 @@ class Stage:
             await asyncio.sleep(0)
 
     def future(self) -> asyncio.Future[Any]:
-        """A caller."""
         return self.loop.create_future()
 
 
@@ -158,19 +150,18 @@ class _Log:
     sync_s = 0.0
 
     def write(self, batch: object) -> None:
-        """The worker keeps it."""
+        """Do nothing, because `SlowWorker` records the batch."""
 
 
 @pytest.fixture
-async def stage() -> Stage:
-    """A fresh one."""
-    return Stage()
+async def harness() -> Harness:
+    return Harness()
 
 
-async def test_requests_leave_at_once_and_answers_behind_the_disk(stage: Stage) -> None:
-    """Duties 1 to 3 (invariant 1)."""
-    answer = stage.future()
-    accepted = stage.future()
+async def test_requests_are_sent_immediately_and_responses_after_the_write(harness: Harness) -> None:
+    """This covers steps 1 to 3 (invariant 1)."""
+    answer = harness.future()
+    accepted = harness.future()
     due = ready(
         1,
         send=(Send("b", "vote?"),),
@@ -178,51 +169,50 @@ async def test_requests_leave_at_once_and_answers_behind_the_disk(stage: Stage) 
         accepted=(Reply(accepted, "held"),),
         round_wanted=True,
     )
-    await stage.turn(due)
-    assert stage.sent == ["vote?", "round"]
-    assert (answer.done(), accepted.done(), stage.replica.told) == (False, False, [])
-    await stage.written()
-    assert (answer.result(), accepted.result(), [mark.index for mark in stage.replica.told]) == (
+    await harness.turn(due)
+    assert harness.sent == ["vote?", "round"]
+    assert (answer.done(), accepted.done(), harness.replica.durable) == (False, False, [])
+    await harness.written()
+    assert (answer.result(), accepted.result(), [mark.index for mark in harness.replica.durable]) == (
         "yes",
         "held",
         [1],
     )
 
 
-async def test_answer_without_a_write_waits_for_the_writes_before_it(stage: Stage) -> None:
-    """It may depend on one that is under way, or that gathers."""
-    answer = stage.future()
-    await stage.turn(ready(1))
-    await stage.turn(ready(2))
-    await stage.turn(ready(answers=(Answer(answer, "yes"),)))
-    await stage.written()
+async def test_response_without_a_write_waits_for_earlier_writes(harness: Harness) -> None:
+    """The response may depend on a write that is in flight or still queued."""
+    answer = harness.future()
+    await harness.turn(ready(1))
+    await harness.turn(ready(2))
+    await harness.turn(ready(answers=(Answer(answer, "yes"),)))
+    await harness.written()
     assert not answer.done()
-    await stage.written()
+    await harness.written()
     assert answer.result() == "yes"
 
 
-async def test_answer_without_any_write_leaves_at_once(stage: Stage) -> None:
-    """Nothing is under way."""
-    answer = stage.future()
-    await stage.turn(ready(answers=(Answer(answer, "no"),)))
+async def test_response_is_sent_immediately_if_no_write_is_pending(harness: Harness) -> None:
+    answer = harness.future()
+    await harness.turn(ready(answers=(Answer(answer, "no"),)))
     assert answer.result() == "no"
 
 
-async def test_replies_leave_at_once(stage: Stage) -> None:
-    """Duty 4: what they say is committed and durable."""
-    reply = stage.future()
-    await stage.turn(ready(1, replies=(Reply(reply, 5),)))
+async def test_client_replies_are_sent_immediately(harness: Harness) -> None:
+    """Their results are already committed and durable (step 4)."""
+    reply = harness.future()
+    await harness.turn(ready(1, replies=(Reply(reply, 5),)))
     assert reply.result() == 5
 
 
-async def test_writes_gather_while_one_is_under_way(stage: Stage) -> None:
-    """Group commit; hard state before entries, in the order of the Readys."""
-    await stage.turn(ready(1))
-    await stage.turn(ready(2, hard_state=HardState(1, "a", 0)))
-    await stage.turn(ready(3))
-    assert len(stage.worker.writes) == 1
-    await stage.written()
-    records, _ = stage.worker.writes[0]
+async def test_writes_are_batched_while_one_is_in_flight(harness: Harness) -> None:
+    """The batch keeps the order of the `Ready` objects, with the hard state before the entries."""
+    await harness.turn(ready(1))
+    await harness.turn(ready(2, hard_state=HardState(1, "a", 0)))
+    await harness.turn(ready(3))
+    assert len(harness.worker.writes) == 1
+    await harness.written()
+    records, _ = harness.worker.writes[0]
     assert records == [
         HardStateRecord(0, 1, "a", 0),
         EntryRecord(0, 2, 1, 1, b""),
@@ -230,20 +220,20 @@ async def test_writes_gather_while_one_is_under_way(stage: Stage) -> None:
     ]
 
 
-async def test_failed_write_answers_nothing_for_ever(stage: Stage) -> None:
-    """Duty 6 (invariant 8): also what comes later."""
-    answer = stage.future()
-    later = stage.future()
-    await stage.turn(ready(1, answers=(Answer(answer, "yes"),)))
-    await stage.written(DiskFailed("broken"))
-    await stage.turn(ready(answers=(Answer(later, "yes"),)))
-    assert (answer.done(), later.done(), stage.replica.told, len(stage.fatal)) == (False, False, [], 1)
+async def test_failed_write_withholds_all_later_responses(harness: Harness) -> None:
+    """This covers step 6 (invariant 8)."""
+    answer = harness.future()
+    later = harness.future()
+    await harness.turn(ready(1, answers=(Answer(answer, "yes"),)))
+    await harness.written(DiskFailed("broken"))
+    await harness.turn(ready(answers=(Answer(later, "yes"),)))
+    assert (answer.done(), later.done(), harness.replica.durable, len(harness.fatal)) == (False, False, [], 1)
 
 
-async def test_full_disk_keeps_entries_waiting_and_lets_votes_through(stage: Stage) -> None:
-    """Not final: entries are written when there is space, and answered then; terms and votes go into the reserve."""
-    append, vote, other, later = (stage.future() for _ in range(4))
-    await stage.turn(
+async def test_full_disk_defers_entries_but_persists_votes(harness: Harness) -> None:
+    """Terms and votes use reserved space. Entries are written and acknowledged when space returns."""
+    append, vote, other, later = (harness.future() for _ in range(4))
+    await harness.turn(
         ready(
             1,
             hard_state=HardState(4, "b", 0),
@@ -255,118 +245,113 @@ async def test_full_disk_keeps_entries_waiting_and_lets_votes_through(stage: Sta
             ),
         )
     )
-    await stage.written(OutOfSpace("full"))
-    assert (stage.driver.out_of_space, stage.replica.full, stage.fatal) == (True, [True], [])
-    records, _ = stage.worker.writes[0]
+    await harness.written(OutOfSpace("full"))
+    assert (harness.driver.out_of_space, harness.replica.full, harness.fatal) == (True, [True], [])
+    records, _ = harness.worker.writes[0]
     assert records == [HardStateRecord(0, 4, "b", 0)]
-    await stage.written()
+    await harness.written()
     assert (append.done(), vote.done(), other.done()) == (False, True, True)
-    assert stage.replica.told == [DurableMark(0, 0, 4, ())]
-    await stage.turn(ready(answers=(Answer(later, replication_pb2.ShardAppendResult(shard=0)),)))
+    assert harness.replica.durable == [DurableMark(0, 0, 4, ())]
+    await harness.turn(ready(answers=(Answer(later, replication_pb2.ShardAppendResult(shard=0)),)))
     assert not later.done()
-    stage.driver._retry()
-    await stage.written()
+    harness.driver._retry()
+    await harness.written()
     assert (append.done(), later.done()) == (True, True)
-    assert stage.replica.told[1:] == [DurableMark(1, 1, 0, ())]
-    stage.driver.set_out_of_space(False)
-    assert stage.replica.full == [True, False]
+    assert harness.replica.durable[1:] == [DurableMark(1, 1, 0, ())]
+    harness.driver.set_out_of_space(False)
+    assert harness.replica.full == [True, False]
 
 
-async def test_full_disk_without_a_reserve_promises_nothing_until_there_is_space(stage: Stage) -> None:
-    """A vote that cannot be written cannot be promised; it is written, and given, as soon as it can be."""
-    vote = stage.future()
+async def test_full_disk_without_reserve_withholds_votes_until_space_returns(harness: Harness) -> None:
+    vote = harness.future()
     answers = (Answer(vote, election_pb2.RequestVoteResponse(shard=0)),)
-    await stage.turn(
+    await harness.turn(
         ready(hard_state=HardState(4, "b", 0), durable=DurableMark(0, 0, 4, ()), answers=answers)
     )
-    await stage.written(OutOfSpace("full"))
-    assert (vote.done(), stage.worker.writes, stage.fatal) == (False, [], [])
-    stage.driver._resubmit(stage.driver._writing)
-    await stage.written()
-    assert (vote.done(), stage.replica.told) == (True, [DurableMark(0, 0, 4, ())])
+    await harness.written(OutOfSpace("full"))
+    assert (vote.done(), harness.worker.writes, harness.fatal) == (False, [], [])
+    harness.driver._resubmit(harness.driver._writing)
+    await harness.written()
+    assert (vote.done(), harness.replica.durable) == (True, [DurableMark(0, 0, 4, ())])
 
 
-async def test_broken_invariant_halts_the_node(stage: Stage) -> None:
-    """Nobody else catches it."""
-    await stage.turn(InvariantViolated("memory and disk differ"))
-    assert [type(error) for error in stage.fatal] == [InvariantViolated]
-    await stage.turn(ready(1))
-    assert stage.worker.writes == []
+async def test_invariant_violation_halts_the_node(harness: Harness) -> None:
+    await harness.turn(InvariantViolated("memory and disk differ"))
+    assert [type(error) for error in harness.fatal] == [InvariantViolated]
+    await harness.turn(ready(1))
+    assert harness.worker.writes == []
 
 
-async def test_hanging_disk_is_noticed_and_its_return_too(stage: Stage) -> None:
-    """A leader whose disk hangs steps down (invariant 6)."""
-    await stage.turn(ready(1))
-    stage.driver.watch_disk(0.8)
-    assert stage.replica.stalled == []
-    stage.driver._writing_since -= 1.0
-    stage.driver.watch_disk(0.8)
-    stage.driver.watch_disk(0.8)
-    await stage.written()
-    stage.driver.watch_disk(0.8)
-    assert stage.replica.stalled == [True, False]
+async def test_disk_stall_and_recovery_are_reported_to_the_replica(harness: Harness) -> None:
+    """A leader whose disk stalls must step down (invariant 6)."""
+    await harness.turn(ready(1))
+    harness.driver.watch_disk(0.8)
+    assert harness.replica.stalled == []
+    harness.driver._writing_since -= 1.0
+    harness.driver.watch_disk(0.8)
+    harness.driver.watch_disk(0.8)
+    await harness.written()
+    harness.driver.watch_disk(0.8)
+    assert harness.replica.stalled == [True, False]
 
 
-async def test_node_record_and_snapshot_mark_are_written_in_order(stage: Stage) -> None:
-    """The mark comes before every later entry of its shard."""
-    await stage.turn(ready(1))
-    record = stage.driver.write_node_record(NodeRecord(3, b"x"))
-    mark = stage.driver.write_snapshot_mark(0, 7, 2)
-    await stage.turn(ready(8))
-    await stage.written()
-    records, _ = stage.worker.writes[0]
+async def test_node_record_and_snapshot_mark_are_written_in_order(harness: Harness) -> None:
+    """The mark must precede every later entry of its shard."""
+    await harness.turn(ready(1))
+    record = harness.driver.write_node_record(NodeRecord(3, b"x"))
+    mark = harness.driver.write_snapshot_mark(0, 7, 2)
+    await harness.turn(ready(8))
+    await harness.written()
+    records, _ = harness.worker.writes[0]
     assert records == [
         NodeRecord(3, b"x"),
         EntryRecord(0, 7, 2, SNAPSHOT_MARK, b""),
         EntryRecord(0, 8, 1, 1, b""),
     ]
     assert not record.done()
-    await stage.written()
+    await harness.written()
     assert record.done()
     assert mark.done()
 
 
-async def test_driver_drained_when_everything_is_durable(stage: Stage) -> None:
-    """A graceful stop waits for it."""
-    await stage.turn(ready(1))
-    drained = asyncio.ensure_future(stage.driver.drained())
-    await stage.turn(ready(2))
-    await stage.written()
+async def test_drained_waits_until_everything_is_durable(harness: Harness) -> None:
+    await harness.turn(ready(1))
+    drained = asyncio.ensure_future(harness.driver.drained())
+    await harness.turn(ready(2))
+    await harness.written()
     assert not drained.done()
-    await stage.written()
+    await harness.written()
     assert drained.done()
 
 
-async def test_driver_drained_with_a_full_disk_waits_without_a_turn_until_there_is_space(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+async def test_drained_does_not_spin_on_a_full_disk(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever waits for what only the disk can bring keeps the event loop free for all others."""
-    await stage.turn(ready(1))
-    await stage.written(OutOfSpace("full"))
+    await harness.turn(ready(1))
+    await harness.written(OutOfSpace("full"))
     turns = []
-    turn = stage.driver._turn
-    monkeypatch.setattr(stage.driver, "_turn", lambda: (turns.append(1), turn()))
-    drained = asyncio.ensure_future(stage.driver.drained())
+    turn = harness.driver._turn
+    monkeypatch.setattr(harness.driver, "_turn", lambda: (turns.append(1), turn()))
+    drained = asyncio.ensure_future(harness.driver.drained())
     for _ in range(20):
         await asyncio.sleep(0)
     assert (drained.done(), len(turns)) == (False, 0)
-    stage.driver._retry()
-    await stage.written()
+    harness.driver._retry()
+    await harness.written()
     assert drained.done()
 
 
-async def test_write_that_fails_after_the_stop_is_not_reported_as_unnoticed(stage: Stage) -> None:
-    """A node whose disk hangs stops without it; what the disk says later is of no interest."""
+async def test_write_failure_after_stop_is_ignored(harness: Harness) -> None:
+    """A node with a stalled disk stops without waiting for the write in flight."""
     reports: list[dict[str, Any]] = []
-    stage.loop.set_exception_handler(lambda loop, report: reports.append(report))
-    await stage.turn(ready(1))
-    stage.driver.stop()
-    await stage.written(DiskFailed("too late"))
+    harness.loop.set_exception_handler(lambda loop, report: reports.append(report))
+    await harness.turn(ready(1))
+    harness.driver.stop()
+    await harness.written(DiskFailed("too late"))
     gc.collect()
-    assert (reports, stage.fatal) == ([], [])
+    assert (reports, harness.fatal) == ([], [])
 
 
-async def test_more_to_apply_is_drained_again_in_another_turn(stage: Stage) -> None:
-    """Catching up leaves time for others."""
-    await stage.turn(ready(more=True), ready(1))
-    assert len(stage.worker.writes) == 1
+async def test_ready_with_more_work_is_drained_again(harness: Harness) -> None:
+    await harness.turn(ready(more=True), ready(1))
+    assert len(harness.worker.writes) == 1

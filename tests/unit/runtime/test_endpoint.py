@@ -1,4 +1,4 @@
-"""The receiving side of the peer protocols: what it refuses it tells the operator."""
+"""Tests of `PeerHandler`: the logging of rejected messages and the timing in append responses."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from kvnode.peer.fast_handler import REFUSAL_LOGGED_EVERY
 from kvnode.peer.handler import PeerHandler
 
 
-def _refuse(_: Any) -> None:
+def _reject(_: Any) -> None:
     raise InvalidRequest("leads[0].term", "n2 leads shard 0 in term 3; a term has one leader")
 
 
 @pytest.mark.interpreted
-async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> None:
-    """A message that no correct peer sends is refused each time, and told once a second: it is sent again and again."""
+async def test_rejections_are_logged_at_most_once_per_interval_per_peer() -> None:
+    """A faulty peer keeps resending the same invalid message."""
     clock = SimpleNamespace(now=0.0)
     driver: Any = SimpleNamespace(loop=SimpleNamespace(time=lambda: clock.now))
-    parts: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
-    endpoint = PeerHandler(driver, {}, parts, parts, parts, parts, parts, {}, _refuse)
+    stub: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
+    handler = PeerHandler(driver, {}, stub, stub, stub, stub, stub, {}, _reject)
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
-            await endpoint.handle(
+            await handler.handle(
                 failure_detection_pb2.HeartbeatRequest(message=message_pb2.Message(from_node=sender))
             )
 
@@ -46,7 +46,7 @@ async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> Non
 async def timing_of_append(
     write_began: float, write_ended: float, arrived: float, answered: float
 ) -> dict[str, int]:
-    """What a follower says of an append of one entry, which a write of the log brought to its disk."""
+    """Return the timing that a follower reports for a one-entry append, given the times of its WAL write."""
     clock = SimpleNamespace(now=write_began)
     times = WalTimings(lambda: clock.now)
     write = times.on_submit(1, [(0, 5, 0)])
@@ -62,19 +62,16 @@ async def timing_of_append(
         collector.set_result(replication_pb2.ShardAppendResult(success=True))
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
-    parts: Any = SimpleNamespace(
-        check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None
-    )
+    stub: Any = SimpleNamespace(check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None)
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
-    endpoint = PeerHandler(driver, replicas, parts, parts, parts, parts, times, {}, lambda request: None)
+    handler = PeerHandler(driver, replicas, stub, stub, stub, stub, times, {}, lambda request: None)
     append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])
-    response = await endpoint.handle(replication_pb2.AppendRequest(appends=[append]))
+    response = await handler.handle(replication_pb2.AppendRequest(appends=[append]))
     return {field.name: value for field, value in response.timing.ListFields()}
 
 
 @pytest.mark.interpreted
-async def test_append_tells_how_long_it_waited_and_was_written() -> None:
-    """In microseconds, by the follower's clock alone."""
+async def test_append_response_reports_queue_and_write_times() -> None:
     found = await timing_of_append(write_began=10.5, write_ended=11.0, arrived=10.25, answered=11.0)
     assert found == {
         "total_us": 750_000,
@@ -85,14 +82,14 @@ async def test_append_tells_how_long_it_waited_and_was_written() -> None:
 
 
 @pytest.mark.interpreted
-async def test_append_that_comes_again_is_not_told_the_write_of_the_first() -> None:
-    """Its entries were durable before it arrived: it waited for no disk."""
+async def test_duplicate_append_does_not_report_the_original_write() -> None:
+    """Its entries were durable before it arrived, so it did not wait for the disk."""
     found = await timing_of_append(write_began=10.0, write_ended=11.0, arrived=12.0, answered=12.001)
     assert found == {"total_us": pytest.approx(1_000, abs=1)}
 
 
 @pytest.mark.interpreted
-async def test_append_is_answered_after_a_disk_hung_for_hours() -> None:
-    """A duration that its field cannot hold must not keep the answer from the leader."""
+async def test_append_timing_saturates_after_a_disk_stall_of_hours() -> None:
+    """A duration that overflows its field must not prevent the response."""
     found = await timing_of_append(write_began=10.0, write_ended=20_000.0, arrived=9.0, answered=20_000.0)
     assert found["log_write_us"] == found["total_us"] == 2**32 - 1

@@ -1,4 +1,4 @@
-"""The envelope: who may talk to this node."""
+"""Tests of the peer message header, which decides whose messages a node accepts."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from kvnode.peer.header import PeerHeaders
 from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
 from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 
-HISTORY = 7
+GENERATION = 7
 MAP = found(
     {name: InitialMember(f"{name}:1", f"uid-{name}") for name in "abc"},
     4,
     3,
-    HISTORY,
+    GENERATION,
     cluster_version.MAX_SUPPORTED,
 )
-MARK = 55
-"""Of the start of b that a has met."""
+BOOT_ID = 55
+"""The boot id of the incarnation of b that a knows."""
 
 
-def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> PeerHeaders:
-    """A member's."""
+def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> PeerHeaders:
+    """Return the `PeerHeaders` of member `me`."""
     numbers = itertools.count(1)
     options = {
         "cluster_id": "c1",
         "uid": f"uid-{me}",
         "incarnation": 2,
-        "lives": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
+        "lives": IncarnationTracker({"uid-b": Incarnation(2, BOOT_ID)}, lambda: None),
         "check_start": lambda peer, mark, address: None,
         **fields,
     }
@@ -42,38 +42,37 @@ def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> Pe
     )
 
 
-def sealed(request: Any = None, **changes: Any) -> Any:
-    """b's message to a, with changes to its envelope."""
-    message = envelopes("b").seal("a", request or replication_pb2.AppendRequest())
+def message_from_b(request: Any = None, **changes: Any) -> Any:
+    """Return a message from b to a, with `changes` applied to its header."""
+    message = make_headers("b").seal("a", request or replication_pb2.AppendRequest())
     for name, value in changes.items():
         setattr(message.message, name, value)
     return message
 
 
 def invited(name: str, uid: str = "") -> ClusterMap:
-    """The next map, with one more member."""
-    following = successor(MAP)
-    following.members.add(name=name, address=f"{name}:1", uid=uid)
-    return following
+    """Return the successor of `MAP` with one more member."""
+    next_map = successor(MAP)
+    next_map.members.add(name=name, address=f"{name}:1", uid=uid)
+    return next_map
 
 
-def test_sealed_message_of_a_member_is_taken() -> None:
-    """Everything that the envelope promises is in it."""
-    message = sealed()
-    envelopes().check(message)
-    envelope = message.message
-    assert (envelope.from_node, envelope.to_node, envelope.from_incarnation, envelope.from_uid) == (
+def test_message_from_a_member_is_accepted() -> None:
+    message = message_from_b()
+    make_headers().check(message)
+    header = message.message
+    assert (header.from_node, header.to_node, header.from_incarnation, header.from_uid) == (
         "b",
         "a",
         2,
         "uid-b",
     )
-    assert (envelope.type, envelope.protocol_version, envelope.id) == (
+    assert (header.type, header.protocol_version, header.id) == (
         message_pb2.MESSAGE_TYPE_DATA,
         cluster_version.MAX_SUPPORTED,
         1,
     )
-    assert (envelope.cluster_id, envelope.history) == ("c1", HISTORY)
+    assert (header.cluster_id, header.history) == ("c1", GENERATION)
 
 
 @pytest.mark.parametrize(
@@ -85,18 +84,17 @@ def test_sealed_message_of_a_member_is_taken() -> None:
         (replication_pb2.ReplicateEventualRequest(), message_pb2.MESSAGE_TYPE_DATA),
     ],
 )
-def test_sealed_message_has_the_type_of_its_protocol(message: Any, kind: int) -> None:
-    """It decides the queue, never the meaning."""
-    assert envelopes().seal("b", message).message.type == kind
+def test_header_has_the_message_type_of_its_protocol(message: Any, kind: int) -> None:
+    assert make_headers().seal("b", message).message.type == kind
 
 
 @pytest.mark.parametrize(
-    ("changes", "says"),
+    ("changes", "reason"),
     [
         ({"cluster_id": "other"}, "belongs to cluster c1"),
         ({"cluster_id": ""}, "none"),
         ({"protocol_version": 99}, "speaks level 99.*install a release that both know"),
-        ({"history": HISTORY + 1}, "another cluster that was founded as c1"),
+        ({"history": GENERATION + 1}, "another cluster that was founded as c1"),
         ({"history": 0}, "does not say which founding"),
         ({"to_node": "c"}, "this is a"),
         ({"from_node": "z"}, "not a peer of a"),
@@ -104,99 +102,101 @@ def test_sealed_message_has_the_type_of_its_protocol(message: Any, kind: int) ->
         ({"from_node": ""}, "not a peer of a"),
     ],
 )
-def test_message_of_a_stranger_is_refused_with_the_reason(changes: dict[str, Any], says: str) -> None:
-    """What happened, to whom, and what to do."""
-    with pytest.raises(WrongCluster, match=says):
-        envelopes().check(sealed(**changes))
+def test_message_with_a_foreign_header_is_rejected_with_the_reason(
+    changes: dict[str, Any], reason: str
+) -> None:
+    with pytest.raises(WrongCluster, match=reason):
+        make_headers().check(message_from_b(**changes))
 
 
-def test_member_that_comes_back_without_its_disk_is_refused() -> None:
-    """It may have voted, and does not know: another directory under the same name is another node."""
+def test_member_with_a_new_data_directory_is_rejected() -> None:
+    """The member may have voted before it lost its disk, so the new directory counts as another node."""
     with pytest.raises(WrongCluster, match="lost its disk"):
-        envelopes().check(sealed(from_uid="uid-new"))
+        make_headers().check(message_from_b(from_uid="uid-new"))
 
 
-def test_message_of_a_level_that_both_speak_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While the cluster's level rises, some members have heard of it and some have not."""
-    message = sealed(protocol_version=cluster_version.MAX_SUPPORTED + 1)
+def test_message_of_any_supported_cluster_version_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """During an upgrade, members learn the new cluster version at different times."""
+    message = message_from_b(protocol_version=cluster_version.MAX_SUPPORTED + 1)
     with pytest.raises(WrongCluster, match="speaks level"):
-        envelopes().check(message)
+        make_headers().check(message)
     monkeypatch.setattr(cluster_version, "newest", lambda: cluster_version.MAX_SUPPORTED + 1)
-    envelopes().check(message)
+    make_headers().check(message)
 
 
-def test_refused_message_moves_neither_clock_nor_memory() -> None:
-    """A stranger must not drag the clock along, or have its start remembered."""
+def test_rejected_message_updates_neither_clock_nor_incarnations() -> None:
     seen: list[int] = []
     saved: list[bool] = []
-    mine = envelopes(lives=IncarnationTracker({}, lambda: saved.append(True)))
-    mine.observe = lambda stamp: bool(seen.append(stamp)) or True
-    heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[MARK])
+    receiver = make_headers(lives=IncarnationTracker({}, lambda: saved.append(True)))
+    receiver.observe = lambda stamp: bool(seen.append(stamp)) or True
+    heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[BOOT_ID])
     with pytest.raises(WrongCluster):
-        mine.check(sealed(heartbeat, cluster_id="other"))
+        receiver.check(message_from_b(heartbeat, cluster_id="other"))
     assert (seen, saved) == ([], [])
-    mine.check(sealed(heartbeat, sent_at=77))
+    receiver.check(message_from_b(heartbeat, sent_at=77))
     assert (seen, saved) == ([77], [True])
 
 
 @pytest.mark.parametrize("uid", ["", "u" * 200])
-def test_member_without_a_data_directory_is_refused(uid: str) -> None:
-    """Nobody could tell its starts from those of a copy."""
+def test_message_with_an_invalid_uid_is_rejected(uid: str) -> None:
+    """Without a uid, a restart cannot be distinguished from a stale data directory."""
     with pytest.raises(InvalidRequest, match="from_uid"):
-        envelopes().check(sealed(from_uid=uid))
+        make_headers().check(message_from_b(from_uid=uid))
 
 
 @pytest.mark.parametrize(
     "kind", [failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse]
 )
-def test_start_of_a_member_is_introduced_by_a_heartbeat(kind: Any) -> None:
-    """Or by the answer to one. Before that it may be an old copy that has forgotten a vote: nothing else of it is taken."""
-    mine = envelopes()
-    append = sealed(from_incarnation=3)
+def test_new_incarnation_is_accepted_only_after_a_heartbeat(kind: Any) -> None:
+    """Until the boot ids are checked, the sender could be a stale copy that has forgotten a vote."""
+    receiver = make_headers()
+    append = message_from_b(from_incarnation=3)
     with pytest.raises(Unavailable, match="has just started"):
-        mine.check(append)
-    mine.check(sealed(kind(lives=[MARK, 66]), from_incarnation=3))
-    mine.check(append)
+        receiver.check(append)
+    receiver.check(message_from_b(kind(lives=[BOOT_ID, 66]), from_incarnation=3))
+    receiver.check(append)
     with pytest.raises(OldCopy):
-        mine.check(sealed(from_incarnation=2))
+        receiver.check(message_from_b(from_incarnation=2))
 
 
-def test_map_is_taken_of_a_member_that_has_just_started() -> None:
-    """It may never introduce its start by a heartbeat: the map that it knows says that this node is no member any more. An old
-    copy's word is still none."""
+def test_cluster_map_is_accepted_from_an_unconfirmed_incarnation() -> None:
+    """The sender sends no heartbeats to a node that its map has removed.
+
+    An older incarnation is still rejected.
+    """
     answer = members_pb2.IntroduceResponse(map=MAP)
-    envelopes().check(sealed(answer, from_incarnation=3))
+    make_headers().check(message_from_b(answer, from_incarnation=3))
     with pytest.raises(OldCopy):
-        envelopes().check(sealed(answer, from_incarnation=1))
+        make_headers().check(message_from_b(answer, from_incarnation=1))
 
 
-def test_members_that_come_and_go_are_known_by_the_newest_map() -> None:
-    """One that is invited has no data directory yet, and cannot speak before it has come."""
-    mine = envelopes()
-    theirs = envelopes("d")
-    heartbeat = theirs.seal("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
+def test_accepted_senders_follow_the_latest_cluster_map() -> None:
+    """An invited member has no uid yet and is rejected until it has joined."""
+    receiver = make_headers()
+    sender = make_headers("d")
+    heartbeat = sender.seal("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
     for known in (MAP, invited("d")):
-        mine.follow(known)
+        receiver.follow(known)
         with pytest.raises(WrongCluster):
-            mine.check(heartbeat)
-    mine.follow(invited("d", "uid-d"))
-    mine.check(heartbeat)
-    mine.follow(MAP)
+            receiver.check(heartbeat)
+    receiver.follow(invited("d", "uid-d"))
+    receiver.check(heartbeat)
+    receiver.follow(MAP)
     with pytest.raises(WrongCluster, match="not a peer of a"):
-        mine.check(heartbeat)
+        receiver.check(heartbeat)
 
 
-def test_stranger_that_belongs_to_no_cluster_yet_may_introduce_itself() -> None:
-    """It speaks no level, and is no member. One of another cluster, or of an old founding of this one, may not."""
-    mine = envelopes()
+def test_node_without_a_cluster_may_introduce_itself() -> None:
+    """A non-member of another cluster, or one that already has a generation, may not."""
+    receiver = make_headers()
     nowhere = ClusterMap(level=99)
-    stranger = envelopes("z", nowhere).seal("", members_pb2.IntroduceRequest())
-    mine.check_stranger(stranger)
+    introduction = make_headers("z", nowhere).seal("", members_pb2.IntroduceRequest())
+    receiver.check_stranger(introduction)
     with pytest.raises(WrongCluster):
-        mine.check(stranger)
-    for changes in ({"cluster_id": "other"}, {"history": HISTORY + 1}, {"history": HISTORY}):
-        other = type(stranger).FromString(stranger.SerializeToString())
+        receiver.check(introduction)
+    for changes in ({"cluster_id": "other"}, {"history": GENERATION + 1}, {"history": GENERATION}):
+        other = type(introduction).FromString(introduction.SerializeToString())
         for name, value in changes.items():
             setattr(other.message, name, value)
         with pytest.raises(WrongCluster):
-            mine.check_stranger(other)
+            receiver.check_stranger(other)

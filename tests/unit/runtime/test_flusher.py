@@ -1,4 +1,4 @@
-"""The flusher on a full disk: space is somebody else's to bring, and looking for it costs the event loop time."""
+"""Tests of the flusher on a full disk."""
 
 from __future__ import annotations
 
@@ -15,22 +15,20 @@ from kvnode.storage.disk import OutOfSpace
 
 
 class FullStore:
-    """Takes nothing, and counts how often it was asked."""
+    """A store whose commits always fail with `OutOfSpace`. It counts the attempts."""
 
     def __init__(self) -> None:
-        self.asked = 0
+        self.attempts = 0
 
     def commit(self, rows: object) -> None:
-        """See `Store.commit`."""
-        self.asked += 1
+        self.attempts += 1
         raise OutOfSpace("full")
 
 
-class Inline:
-    """A worker that does its work at once."""
+class InlineWorker:
+    """A worker that runs each submitted function immediately."""
 
     async def submit(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """See `Worker.submit`."""
         return function(*arguments)
 
 
@@ -45,7 +43,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
     node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log = SimpleNamespace(active_segment=1, size_bytes=0)
-    worker = Inline()
+    worker = InlineWorker()
     rest: Any = (
         log,
         store,
@@ -64,7 +62,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
 
 
 async def test_failed_flush_does_not_keep_its_rows() -> None:
-    """A reference cycle would keep a copy of the rows for each retry, until the garbage collector's next full run."""
+    """A reference cycle would keep a copy of the rows for each retry, until the next full collection."""
     rows = [{"a row"}]
     row = weakref.ref(rows[0])
     flusher, _ = flusher_of(FullStore(), SimpleNamespace(now=100.0), lambda: [rows.pop()])
@@ -76,8 +74,8 @@ async def test_failed_flush_does_not_keep_its_rows() -> None:
         gc.enable()
 
 
-async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
-    """Each flush takes all tables apart; it is tried at once, and then once a second, with two commits each time."""
+async def test_flush_retries_on_a_full_disk_are_rate_limited() -> None:
+    """A flush is expensive, so it runs once per retry interval. Each flush attempts two commits."""
     clock = SimpleNamespace(now=100.0)
     store = FullStore()
     flusher, _ = flusher_of(store, clock)
@@ -86,7 +84,7 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
         for _ in range(times):
             flusher.on_space_wanted()
             await flusher._space_task  # type: ignore[misc]
-        return store.asked
+        return store.attempts
 
     assert await ask_for_space(4) == 2
     clock.now += FULL_RETRY_INTERVAL

@@ -1,5 +1,4 @@
-"""The stamps of heartbeats: only this life's own clock is believed. A node's goodbye: who hears it, and who is waited for. Its
-introduction: until when it says who it is, and what becomes of one that is refused."""
+"""Tests of heartbeats: timestamps, startup and shutdown announcements, boot ids and rejections."""
 
 from __future__ import annotations
 
@@ -21,45 +20,44 @@ from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureD
 from kvnode.protocol.raft.configuration import Configuration
 from tests.sim.loop import SimulatedLoop, run
 
-MARKS = (11, 12)
+BOOT_IDS = (11, 12)
 
 
-def life(incarnation: int) -> Heartbeats:
-    """The stamping part of a node in this life."""
-    made = Heartbeats.__new__(Heartbeats)
-    made._envelopes = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
-    return made
-
-
-@pytest.mark.interpreted
-def test_stamp_of_this_life_is_a_time_not_after_it_was_made() -> None:
-    """Milliseconds, rounded down: the bound may be too old, never too new."""
-    made = life(7)
-    heard = made._time_of(made._stamp(1234.5678))
-    assert heard == 1234.567
+def stamper(incarnation: int) -> Heartbeats:
+    """Return a bare `Heartbeats` that can only create and decode the stamps of `incarnation`."""
+    instance = Heartbeats.__new__(Heartbeats)
+    instance._envelopes = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
+    return instance
 
 
 @pytest.mark.interpreted
-def test_stamp_of_another_life_says_nothing() -> None:
-    """After a reboot the monotonic clock begins anew; an echo of the life before would lie in the future for days."""
-    before = life(7)
-    after = life(8)
+def test_stamp_decodes_to_its_time_rounded_down() -> None:
+    """Rounding down makes a staleness bound conservative."""
+    instance = stamper(7)
+    received = instance._time_of(instance._stamp(1234.5678))
+    assert received == 1234.567
+
+
+@pytest.mark.interpreted
+def test_stamp_of_another_incarnation_is_ignored() -> None:
+    """The monotonic clock restarts on reboot, so an echoed old stamp could lie days in the future."""
+    before = stamper(7)
+    after = stamper(8)
     assert after._time_of(before._stamp(900_000.0)) is None
     assert after._time_of(0) is None
 
 
 @pytest.mark.interpreted
-def test_stamp_of_any_life_fits_its_field() -> None:
-    """64 bits, also after a million restarts."""
-    made = life(LIVES * 3 + 5)
-    stamp = made._stamp(1e9)
+def test_stamp_fits_64_bits_for_any_incarnation() -> None:
+    instance = stamper(LIVES * 3 + 5)
+    stamp = instance._stamp(1e9)
     assert stamp < 1 << 64
     assert stamp >> STAMP_BITS == 5
-    assert made._time_of(stamp) == 1e9
+    assert instance._time_of(stamp) == 1e9
 
 
 class Peers(PostsByCall):
-    """Heartbeats to n2 and n3, which answer when the test lets them."""
+    """The heartbeats of n1, with a fake transport on which each peer responds when its event is set."""
 
     def __init__(self, interval: float = 60.0) -> None:
         super().__init__()
@@ -67,28 +65,28 @@ class Peers(PostsByCall):
         self.detector = FailureDetector("n1", ["n2", "n3"], FailureDetectionSettings(), random.Random(1))
         self.state = NODE_STATE_ACTIVE
         self.news = 0
-        self.heard: list[tuple[str, int]] = []
-        self.marks: list[tuple[str, tuple[int, ...]]] = []
+        self.received: list[tuple[str, int]] = []
+        self.boot_ids: list[tuple[str, tuple[int, ...]]] = []
         self.answers = {peer: asyncio.Event() for peer in ("n2", "n3")}
         self.unreachable: dict[str, None] = {}
         self.refusing: dict[str, KvnodeError] = {}
         driver: Any = SimpleNamespace(
             loop=loop, wake=lambda shard: None, run=lambda step, *arguments: step(*arguments)
         )
-        envelopes: Any = SimpleNamespace(incarnation=1, me="n1")
+        headers: Any = SimpleNamespace(incarnation=1, me="n1")
         transport: Any = self
         self.heartbeats = Heartbeats(
             driver,
             {},
             {"n2": "", "n3": ""},
-            envelopes,
+            headers,
             transport,
             self.detector,
             interval,
             failure_detection_pb2.Progress,
             lambda: self.state,
             self._on_news,
-            MARKS,
+            BOOT_IDS,
             on_space_report=lambda peer, report: None,
             on_response=lambda peer, response: None,
         )
@@ -98,9 +96,9 @@ class Peers(PostsByCall):
         self.detector.step(asyncio.get_running_loop().time())
 
     async def call(self, peer: str, request: failure_detection_pb2.HeartbeatRequest, timeout_s: float) -> Any:
-        """The transport's part."""
-        self.heard.append((peer, request.state))
-        self.marks.append((peer, tuple(request.lives)))
+        """Record the heartbeat, wait for the peer's event, and then respond or fail as scripted."""
+        self.received.append((peer, request.state))
+        self.boot_ids.append((peer, tuple(request.lives)))
         await self.answers.setdefault(peer, asyncio.Event()).wait()
         if peer in self.unreachable:
             raise PeerUnreachable(peer)
@@ -110,8 +108,8 @@ class Peers(PostsByCall):
         answer.message.from_incarnation = 1
         return answer
 
-    async def beaten(self) -> None:
-        """Every peer has answered a heartbeat, and the next is due in a minute."""
+    async def start_and_wait_active(self) -> None:
+        """Start heartbeats, wait until every peer is active, and block further responses."""
         for answer in self.answers.values():
             answer.set()
         self.heartbeats.start()
@@ -119,58 +117,58 @@ class Peers(PostsByCall):
             await asyncio.sleep(0)
         for answer in self.answers.values():
             answer.clear()
-        self.heard.clear()
+        self.received.clear()
 
     def say_goodbye(self) -> asyncio.Task[None]:
-        """As a node that stops does."""
+        """Announce a shutdown and return the task that waits for the peers to receive it."""
         self.state = NODE_STATE_INACTIVE
         self.heartbeats.say_goodbye()
         return asyncio.create_task(self.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
 
 
 @pytest.mark.interpreted
-async def test_greeting_is_waited_for_until_all_who_can_be_reached_have_heard_it() -> None:
-    """Whoever refuses it has heard it, too."""
+async def test_startup_announcement_waits_for_every_reachable_peer() -> None:
+    """A rejection also shows that the peer received the heartbeat."""
     peers = Peers()
     peers.heartbeats.start()
-    greeted = asyncio.create_task(peers.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
+    announced = asyncio.create_task(peers.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
     peers.answers["n2"].set()
     for _ in range(10):
         await asyncio.sleep(0)
-    assert not greeted.done()
+    assert not announced.done()
     peers.refusing["n3"] = WrongCluster("n3")
     peers.answers["n3"].set()
-    await asyncio.wait_for(greeted, 5)
+    await asyncio.wait_for(announced, 5)
     peers.heartbeats.stop()
 
 
 @pytest.mark.interpreted
-async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> None:
-    """A minute before their next heartbeat would leave."""
+async def test_shutdown_is_announced_to_all_peers_immediately() -> None:
+    """The next regular heartbeat is not due for a minute."""
     peers = Peers()
-    await peers.beaten()
+    await peers.start_and_wait_active()
     news = peers.news
-    told = peers.say_goodbye()
+    announced = peers.say_goodbye()
     assert (peers.news, peers.detector.state("n1")) == (news + 1, NODE_STATE_INACTIVE)
-    while len(peers.heard) < 2:
+    while len(peers.received) < 2:
         await asyncio.sleep(0)
-    assert sorted(peers.heard) == [("n2", NODE_STATE_INACTIVE), ("n3", NODE_STATE_INACTIVE)]
+    assert sorted(peers.received) == [("n2", NODE_STATE_INACTIVE), ("n3", NODE_STATE_INACTIVE)]
     peers.answers["n2"].set()
     for _ in range(10):
         await asyncio.sleep(0)
-    assert not told.done()
+    assert not announced.done()
     peers.answers["n3"].set()
-    await told
+    await announced
     peers.heartbeats.stop()
 
 
 @pytest.mark.interpreted
-async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(
+async def test_shutdown_announcement_does_not_wait_for_unreachable_or_failed_peers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nor longer than a moment for who says nothing."""
+    """The wait for a silent peer is bounded too."""
     peers = Peers()
-    await peers.beaten()
+    await peers.start_and_wait_active()
     monkeypatch.setattr(
         peers.detector,
         "state",
@@ -178,9 +176,9 @@ async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(
     )
     monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 60.0)
     peers.unreachable["n2"] = None
-    told = peers.say_goodbye()
+    announced = peers.say_goodbye()
     peers.answers["n2"].set()
-    await asyncio.wait_for(told, 5)
+    await asyncio.wait_for(announced, 5)
     monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 0.0)
     peers.answers["n2"].clear()
     await peers.say_goodbye()
@@ -188,8 +186,8 @@ async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(
 
 
 @pytest.mark.interpreted
-async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_asked() -> None:
-    """A strong read that came in between needs an answer to a later question; so does a lease."""
+async def test_response_confirms_only_the_round_and_send_time_of_its_request() -> None:
+    """A strong read or lease that starts later needs a response to a later heartbeat."""
     peers = Peers()
     confirmed = []
     raft = SimpleNamespace(
@@ -207,8 +205,8 @@ async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_aske
 
 
 @pytest.mark.interpreted
-def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
-    """Else the other one of two nodes would take no writes, nor the command that replaces the lost disk."""
+def test_peer_with_an_empty_disk_does_not_count_as_rejecting() -> None:
+    """Otherwise the survivor of two nodes would reject writes and the command that replaces the peer."""
 
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=1.0)
@@ -226,37 +224,37 @@ def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
 
 
 @pytest.mark.interpreted
-def test_start_of_a_node_is_introduced_to_each_peer_until_it_has_answered() -> None:
-    """The marks of its latest starts are in every heartbeat until then, and again once a peer refuses it."""
+def test_boot_ids_are_sent_to_each_peer_until_it_responds() -> None:
+    """They are sent again after the peer rejects a heartbeat."""
 
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=1.0)
         peers.heartbeats.start()
         await asyncio.sleep(0.1)
-        assert sorted(peers.marks) == [("n2", MARKS), ("n3", MARKS)]
+        assert sorted(peers.boot_ids) == [("n2", BOOT_IDS), ("n3", BOOT_IDS)]
         assert not peers.heartbeats.is_introduced_to(Configuration(("n1", "n2", "n3")))
         peers.answers["n2"].set()
         await asyncio.sleep(0.1)
         assert peers.heartbeats.is_introduced_to(Configuration(("n1", "n2", "n3")))
         assert not peers.heartbeats.is_introduced_to(Configuration(("n1", "n3"))), (
-            "who votes in the shard must know it, not some member"
+            "a voter of the shard must know the incarnation, not just any member"
         )
-        peers.marks.clear()
+        peers.boot_ids.clear()
         await asyncio.sleep(1.0)
-        assert peers.marks == [("n2", ())]
+        assert peers.boot_ids == [("n2", ())]
         peers.refusing["n2"] = WrongCluster("who are you?")
         await asyncio.sleep(1.0)
-        peers.marks.clear()
+        peers.boot_ids.clear()
         await asyncio.sleep(1.0)
-        assert peers.marks == [("n2", MARKS)]
+        assert peers.boot_ids == [("n2", BOOT_IDS)]
         peers.heartbeats.stop()
 
     run(main, 1)
 
 
 @pytest.mark.interpreted
-def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
-    """A new member, or a new start of an old one, is not known everywhere in the same moment; what lasts is said once."""
+def test_rejected_heartbeats_are_logged_once_after_a_grace_period() -> None:
+    """Peers learn of a new member or incarnation at different times, so brief rejections are normal."""
 
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=0.25)
@@ -282,9 +280,8 @@ def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
 
 
 @pytest.mark.interpreted
-async def test_node_that_hears_it_is_an_old_copy_ends() -> None:
-    """It has forgotten what it promised, and must not take part for a moment more. That another one is a copy ends nobody
-    else."""
+async def test_node_stops_when_a_peer_reports_its_data_directory_as_stale() -> None:
+    """The node may have forgotten votes and acknowledgements. A report about another node is ignored."""
     peers = Peers()
     peers.heartbeats._on_refused("n2", OldCopy("n3 has run since", node="n3"))
     with pytest.raises(OldCopy):
@@ -292,26 +289,26 @@ async def test_node_that_hears_it_is_an_old_copy_ends() -> None:
 
 
 @pytest.mark.interpreted
-def test_members_that_come_and_go_are_greeted_and_forgotten() -> None:
-    """Nobody waits for who is no member any more, nor sends it anything."""
+def test_set_peers_starts_and_stops_heartbeats() -> None:
+    """A pending announcement no longer waits for a removed peer."""
 
     async def main(loop: SimulatedLoop) -> None:
         peers = Peers(interval=1.0)
         peers.heartbeats.start()
-        greeted = asyncio.create_task(peers.heartbeats.wait_heard(loop.time() + 60))
+        announced = asyncio.create_task(peers.heartbeats.wait_heard(loop.time() + 60))
         peers.answers["n2"].set()
         await asyncio.sleep(0.1)
-        assert not greeted.done()
+        assert not announced.done()
         peers.detector.set_peers(["n2", "n4"])
         peers.heartbeats.set_peers(["n2", "n4"])
         await asyncio.sleep(0.1)
-        assert greeted.done()
-        assert ("n4", MARKS) in peers.marks
-        peers.answers["n3"].set()  # Its answer comes too late.
+        assert announced.done()
+        assert ("n4", BOOT_IDS) in peers.boot_ids
+        peers.answers["n3"].set()  # n3 responds after its removal.
         peers.answers["n4"].set()
-        peers.heard.clear()
+        peers.received.clear()
         await asyncio.sleep(2.0)
-        assert sorted(dict.fromkeys(peer for peer, _ in peers.heard)) == ["n2", "n4"]
+        assert sorted(dict.fromkeys(peer for peer, _ in peers.received)) == ["n2", "n4"]
         peers.heartbeats.stop()
 
     run(main, 1)

@@ -1,4 +1,4 @@
-"""What leaves for a peer when its shard is given up in the same moment."""
+"""Tests of `PeerClient` when a replica is removed while its request is pending."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from tests.support.virtual_time import in_virtual_time
 
 
 @pytest.mark.interpreted
-@pytest.mark.parametrize("is_back", [False, True], ids=["it is gone", "it has come back, empty"])
-@pytest.mark.parametrize("is_sent", [False, True], ids=["before it is sent", "before the answer"])
+@pytest.mark.parametrize("is_back", [False, True], ids=["removed", "re-added empty"])
+@pytest.mark.parametrize("is_sent", [False, True], ids=["before the request", "before the response"])
 @in_virtual_time
-async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: bool, is_back: bool) -> None:
-    """A replica campaigns, and the next map has its shard elsewhere: the node goes on, and nobody counts the answer."""
+async def test_vote_requested_by_a_removed_replica_is_ignored(is_sent: bool, is_back: bool) -> None:
+    """A new cluster map moves the shard away during a campaign. The node must not fail or count the vote."""
     counted = list[object]()
     errors = list[BaseException]()
-    answer = asyncio.get_running_loop().create_future()
+    response = asyncio.get_running_loop().create_future()
 
     async def call(to: str, request: object, timeout: float) -> object:
-        return await answer
+        return await response
 
     def replica() -> Any:
         return SimpleNamespace(shard=0, raft=SimpleNamespace(on_vote=lambda *vote: counted.append(vote)))
@@ -34,14 +34,14 @@ async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: boo
     )
     replicas = {0: replica()}
     transport = SimpleNamespace(call=call)
-    link = PeerClient("n2", driver, replicas, transport, 0.0, None, None, None)  # type: ignore[arg-type]
-    link.send(0, election_pb2.RequestVoteRequest())
+    client = PeerClient("n2", driver, replicas, transport, 0.0, None, None, None)  # type: ignore[arg-type]
+    client.send(0, election_pb2.RequestVoteRequest())
     if is_sent:
         await asyncio.sleep(0)
     del replicas[0]
     if is_back:
         replicas[0] = replica()
-    answer.set_result(election_pb2.RequestVoteResponse(granted=True))
+    response.set_result(election_pb2.RequestVoteResponse(granted=True))
     await asyncio.sleep(0.01)
-    await link.stop()
+    await client.stop()
     assert (errors, counted) == ([], [])

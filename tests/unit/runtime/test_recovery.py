@@ -1,4 +1,4 @@
-"""What the log and the store say together when a node starts."""
+"""Tests of WAL replay and of how the recovered log is reconciled with the store."""
 
 from __future__ import annotations
 
@@ -28,12 +28,14 @@ from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord,
 from kvnode.types import Entry, HardState
 
 
-def recovered(*places: str) -> ShardRecovery:
-    """Records in the order of writing: "3/2" is an entry, "m3/2" a snapshot's mark."""
+def recovered(*positions: str) -> ShardRecovery:
+    """Replay records in write order. "3/2" is an entry at index 3 and term 2, and "m3/2" a snapshot mark."""
     shard = ShardRecovery()
-    for place in places:
-        index, term = place.removeprefix("m").split("/")
-        shard.on_entry(Entry(int(index), int(term), SNAPSHOT_MARK if place[0] == "m" else 1, place.encode()))
+    for position in positions:
+        index, term = position.removeprefix("m").split("/")
+        shard.on_entry(
+            Entry(int(index), int(term), SNAPSHOT_MARK if position[0] == "m" else 1, position.encode())
+        )
     return shard
 
 
@@ -41,21 +43,21 @@ CASES: dict[str, tuple[tuple[str, ...], tuple[int, int], int, tuple[int, int], l
     "empty log, empty store": ((), (0, 0), 9, (0, 0), []),
     "log only": (("1/1", "2/1"), (0, 0), 9, (0, 0), ["1/1", "2/1"]),
     "empty log over a store": ((), (7, 2), 9, (7, 2), []),
-    "log continues the store at once": (("8/2", "9/2"), (7, 2), 9, (7, 2), ["8/2", "9/2"]),
+    "log starts right after the store": (("8/2", "9/2"), (7, 2), 9, (7, 2), ["8/2", "9/2"]),
     "log overlaps the store, all retained": (("1/1", "2/1", "3/1"), (2, 1), 9, (1, 1), ["2/1", "3/1"]),
     "log overlaps the store, none retained": (("1/1", "2/1", "3/1"), (2, 1), 0, (2, 1), ["3/1"]),
     "log overlaps the store, one retained": (("1/1", "2/1", "3/1"), (2, 1), 1, (1, 1), ["2/1", "3/1"]),
     "log ends where the store ends": (("1/1", "2/1"), (2, 1), 0, (2, 1), []),
-    "log ends before the store: a snapshot came": (("1/1", "2/1"), (7, 3), 9, (7, 3), []),
-    "log contradicts the store: a snapshot came": (("1/1", "2/1", "3/1"), (2, 2), 9, (2, 2), []),
+    "log ends before the store: snapshot installed": (("1/1", "2/1"), (7, 3), 9, (7, 3), []),
+    "log contradicts the store: snapshot installed": (("1/1", "2/1", "3/1"), (2, 2), 9, (2, 2), []),
     "later record replaces what follows": (("1/1", "2/1", "3/1", "2/2"), (0, 0), 9, (0, 0), ["1/1", "2/2"]),
     "first entry replaced": (("5/1", "6/1", "5/2"), (4, 1), 9, (4, 1), ["5/2"]),
     "entries before the first one are new": (("5/2", "4/3"), (3, 1), 9, (3, 1), ["4/3"]),
-    "gap: a snapshot came between": (("1/1", "2/1", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
+    "gap: snapshot installed in between": (("1/1", "2/1", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
     "mark, then entries": (("1/1", "m7/3", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
-    "mark voids what indexes would join": (("6/1", "7/1", "m7/3", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
-    "mark voids longer junk": (("6/1", "7/1", "8/1", "9/1", "m7/3", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
-    "mark voids junk of a later term": (("7/4", "8/4", "m7/3", "8/5"), (7, 3), 9, (7, 3), ["8/5"]),
+    "mark discards contiguous entries": (("6/1", "7/1", "m7/3", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
+    "mark discards a longer log": (("6/1", "7/1", "8/1", "9/1", "m7/3", "8/3"), (7, 3), 9, (7, 3), ["8/3"]),
+    "mark discards entries of a later term": (("7/4", "8/4", "m7/3", "8/5"), (7, 3), 9, (7, 3), ["8/5"]),
     "mark alone": (("6/1", "7/1", "m7/3"), (7, 3), 9, (7, 3), []),
     "mark, and a flush since": (("m7/3", "8/3", "9/3"), (8, 3), 9, (7, 3), ["8/3", "9/3"]),
     "no mark where the log continued the snapshot": (("6/3", "7/3", "8/3"), (7, 3), 0, (7, 3), ["8/3"]),
@@ -63,32 +65,31 @@ CASES: dict[str, tuple[tuple[str, ...], tuple[int, int], int, tuple[int, int], l
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_log_over_a_store_is_what_the_rules_say(case: str) -> None:
-    """Every case of `ShardRecovery.log`."""
-    places, (flushed, term), retained, offset, expected = CASES[case]
-    log = recovered(*places).log(0, flushed, term, retained)
+def test_recovered_log_is_reconciled_with_the_store(case: str) -> None:
+    """The cases cover every branch of `ShardRecovery.log`."""
+    positions, (flushed, term), retained, offset, expected = CASES[case]
+    log = recovered(*positions).log(0, flushed, term, retained)
     assert (log.offset, log.offset_term) == offset
     assert [f"{entry.index}/{entry.term}" for entry in log.slice(log.first_index, 1 << 60)] == expected
     assert log.stable == log.last_index
 
 
-@pytest.mark.parametrize("places", [("9/2",), ("1/1", "9/2")])
-def test_log_that_begins_behind_the_store_is_corrupt(places: tuple[str, ...]) -> None:
-    """Something is missing: the shard must not serve."""
+@pytest.mark.parametrize("positions", [("9/2",), ("1/1", "9/2")])
+def test_gap_between_store_and_log_is_corrupt(positions: tuple[str, ...]) -> None:
     with pytest.raises(Corrupt, match="entries between are missing"):
-        recovered(*places).log(3, 7, 2, 9)
+        recovered(*positions).log(3, 7, 2, 9)
 
 
-def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
-    """The last hard state, every eventual write, the latest of each node record, all events.
+def test_replay_groups_records_by_shard_and_kind() -> None:
+    """Replay keeps every event and eventual write, but only the last hard state and node record of each kind.
 
-    Of the clock's bounds, too, although that one is lower: it is the last word of a life that stopped cleanly.
+    The last clock bound wins even though it is lower, because a clean shutdown wrote it.
     """
     write = replication_pb2.EventualWrite(node="n", incarnation=1, sequence=1, key=b"k")
     identity = Identity("c", "n", "u", 4, 8, marks=(11, 12))
     lives = {"u": Incarnation(3, 77)}
     first, later = (found({"n": InitialMember("h:1", "u")}, 8, 3, history, 1) for history in (5, 6))
-    sorted_ = replay(
+    replayed = replay(
         [
             NodeRecord(IDENTITY_RECORD, identity._replace(incarnation=3).encode()),
             NodeRecord(IDENTITY_RECORD, identity.encode()),
@@ -110,36 +111,36 @@ def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
             NodeRecord(15, b"of a later release"),
         ]
     )
-    assert (sorted_.identity, sorted_.clock_bound, sorted_.lives) == (identity, 10, lives)
-    assert (sorted_.cluster_map, sorted_.floors) == (later, {2: (3, 9), 7: (0, 0)})
-    assert sorted_.shard(1).hard_state == HardState(6, "b", 3)
-    assert sorted_.shard(1).entries == [Entry(1, 5, 1, b"x")]
-    assert sorted_.journals == {NODE_EVENT_RECORD: [b"event", b"event"], LEADERSHIP_RECORD: [b"leadership"]}
-    assert (sorted_.shard(2).eventual, sorted_.alive_ms, sorted_.records) == (
+    assert (replayed.identity, replayed.clock_bound, replayed.lives) == (identity, 10, lives)
+    assert (replayed.cluster_map, replayed.floors) == (later, {2: (3, 9), 7: (0, 0)})
+    assert replayed.shard(1).hard_state == HardState(6, "b", 3)
+    assert replayed.shard(1).entries == [Entry(1, 5, 1, b"x")]
+    assert replayed.journals == {NODE_EVENT_RECORD: [b"event", b"event"], LEADERSHIP_RECORD: [b"leadership"]}
+    assert (replayed.shard(2).eventual, replayed.alive_ms, replayed.records) == (
         [write_of(write)],
         1_700_000_002_000,
         18,
     )
-    assert sorted_.shard(9).entries == []
+    assert replayed.shard(9).entries == []
 
 
 @pytest.mark.parametrize("kind", [PEERS_RECORD, FORMER_RECORD])
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b"5", b'{"2": 5}', b'{"2": [5]}', b"[" * 3000])
-def test_record_of_the_node_that_is_none_is_corrupt(kind: int, data: bytes) -> None:
-    """It is found at the start, not when the first peer writes."""
+def test_malformed_node_record_is_corrupt(kind: int, data: bytes) -> None:
+    """The error must surface at startup, not when the first peer message arrives."""
     with pytest.raises(Corrupt):
         replay([NodeRecord(kind, data)])
 
 
-def test_record_of_the_map_that_is_none_is_corrupt() -> None:
-    """A node must not look for a cluster that it has."""
+def test_malformed_cluster_map_record_is_corrupt() -> None:
+    """A node that belongs to a cluster must not start to bootstrap."""
     with pytest.raises(Corrupt):
         replay([NodeRecord(MAP_RECORD, b"\xff")])
 
 
 @pytest.mark.parametrize("member", ["", "n3", "n3~2"])
-def test_identity_of_each_life_of_a_node_fits_its_configuration(member: str) -> None:
-    """A configuration names the node; the cluster has a name for each of its data directories, or none yet."""
+def test_identity_matches_the_configured_node_under_any_member_name(member: str) -> None:
+    """The member name is empty before the node joins, and has a suffix after a replacement."""
     identity = Identity("c", member, "u", 1, 8)
     identity.expect("c", "n3", 8, "there")
     for configured in (("other", "n3", 8), ("c", "n3", 9), *([("c", "n4", 8)] if member else [])):
@@ -148,7 +149,7 @@ def test_identity_of_each_life_of_a_node_fits_its_configuration(member: str) -> 
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"cluster_id": "c"}', b'{"nonsense": 1}'])
-def test_identity_that_cannot_be_read_is_corrupt(data: bytes) -> None:
-    """A node must not start as somebody new over old data."""
+def test_malformed_identity_is_corrupt(data: bytes) -> None:
+    """A node must not start with a new identity on top of old data."""
     with pytest.raises(Corrupt):
         Identity.decode(data)

@@ -1,4 +1,4 @@
-"""A snapshot on its way: however long it takes, it goes on while the peer takes parts, and no longer."""
+"""Tests of snapshot sending, which continues for as long as the receiver makes progress."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from kvnode.runtime.pacer import Pacer
 from tests.support.virtual_time import in_virtual_time
 
 Request = replication_pb2.InstallSnapshotRequest
-PARTS = [Request(offset=1), Request(offset=2), Request(offset=3, done=True)]
+CHUNKS = [Request(offset=1), Request(offset=2), Request(offset=3, done=True)]
 
 
 class Peer:
-    """Takes so many parts, one after each pause."""
+    """A fake receiver that pauses after each chunk, and stalls at chunk `parts` unless that is the last."""
 
     def __init__(self, parts: int, pause_s: float) -> None:
         self.parts = parts
@@ -30,11 +30,10 @@ class Peer:
         self.ended = False
 
     async def install_snapshot(self, to: str, requests: AsyncIterable[Request], timeout: float) -> Any:
-        """As `Transport.install_snapshot`."""
         try:
             async for request in requests:
                 await asyncio.sleep(
-                    self.pause_s if request.offset < self.parts or self.parts == len(PARTS) else 60
+                    self.pause_s if request.offset < self.parts or self.parts == len(CHUNKS) else 60
                 )
             return replication_pb2.InstallSnapshotResponse(success=True)
         finally:
@@ -42,17 +41,17 @@ class Peer:
 
 
 @pytest.fixture(autouse=True)
-def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tests do not wait for long."""
+def short_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the interval of the stall check to keep the tests fast."""
     monkeypatch.setattr(snapshots, "LOOK_INTERVAL", 0.01)
 
 
 def sender_to(peer: Peer) -> Snapshots:
-    """Of a node without a replica."""
+    """Return the snapshot sender of a node without replicas, which considers the peer "dead" failed."""
     nothing: Any = None
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop())
     transport: Any = peer
-    background = Pacer(float, int, 1)
+    pacer = Pacer(float, int, 1)
     return Snapshots(
         driver,
         {},
@@ -62,7 +61,7 @@ def sender_to(peer: Peer) -> Snapshots:
         nothing,
         nothing,
         transport,
-        background,
+        pacer,
         lambda to: to == "dead",
         nothing,
         nothing,
@@ -70,28 +69,27 @@ def sender_to(peer: Peer) -> Snapshots:
 
 
 def deliver(peer: Peer) -> Any:
-    """Sends the parts there."""
-    return sender_to(peer)._deliver("n2", iter(PARTS))
+    """Send the three chunks to `peer`."""
+    return sender_to(peer)._deliver("n2", iter(CHUNKS))
 
 
-async def test_snapshot_of_a_shard_that_was_given_up_while_it_waited_for_its_turn_is_none() -> None:
-    """The node goes on."""
+async def test_snapshot_of_a_removed_replica_is_not_sent() -> None:
     peer = Peer(3, 0.0)
     await sender_to(peer).send("n2", 0)
     assert not peer.ended
 
 
 @in_virtual_time
-async def test_snapshot_that_takes_longer_than_a_stall_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large shard takes hours; each part says that it goes on."""
+async def test_slow_snapshot_succeeds_while_chunks_make_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large shard can take hours, so the stall timeout applies to each chunk."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 1.0)
     response = await deliver(Peer(3, 0.4))
     assert response.success
 
 
 @in_virtual_time
-async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else its shard would have one copy fewer for as long as the peer hangs, and others wait for their turn."""
+async def test_stalled_snapshot_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the shard would stay under-replicated and other snapshots would stay queued."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.05)
     peer = Peer(2, 0.0)
     with pytest.raises(PeerUnreachable, match="n2 has taken nothing of a snapshot"):
@@ -101,22 +99,22 @@ async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: py
 
 
 @in_virtual_time
-async def test_snapshots_for_a_failed_peer_give_way_to_one_that_waits() -> None:
-    """A dead host says nothing, so each attempt at it lasts; the follower behind them may be what the majority lacks."""
+async def test_snapshots_to_a_failed_peer_yield_to_a_queued_snapshot() -> None:
+    """Transfers to a dead host hang, and the queued follower may be needed for a quorum."""
     sender: Any = sender_to(Peer(0, 0.0))
-    turn_has_come = asyncio.Event()
+    sent = asyncio.Event()
 
     async def send(to: str, _: object) -> None:
         if to == "dead":
-            await sender._deliver(to, iter(PARTS))
-        turn_has_come.set()
+            await sender._deliver(to, iter(CHUNKS))
+        sent.set()
 
     sender._send = send
     sender._replicas = {0: "a replica"}
-    in_vain = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
-    done, _ = await asyncio.wait((in_vain,), timeout=0.1)
-    assert not done  # While nobody waits they go on.
+    to_dead_peer = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
+    done, _ = await asyncio.wait((to_dead_peer,), timeout=0.1)
+    assert not done  # The transfers continue while no other snapshot is queued.
     await asyncio.wait_for(sender.send("n2", 0), 5)
-    assert turn_has_come.is_set()
+    assert sent.is_set()
     with pytest.raises(PeerUnreachable, match="dead has failed"):
-        await in_vain
+        await to_dead_peer

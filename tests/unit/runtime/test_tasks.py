@@ -1,4 +1,4 @@
-"""Background tasks: their errors are told, and no task outlives its owner."""
+"""Tests of `BackgroundTasks`, which reports task errors and stops its tasks with their owner."""
 
 from __future__ import annotations
 
@@ -11,8 +11,7 @@ async def _fail() -> None:
     raise ValueError("oh")
 
 
-async def test_task_that_fails_is_told_to_the_owner() -> None:
-    """And one that is cancelled is not."""
+async def test_task_failure_is_reported_but_cancellation_is_not() -> None:
     errors: list[BaseException] = []
     tasks = BackgroundTasks(asyncio.get_running_loop(), errors.append)
     tasks.start(_fail(), "fails")
@@ -26,8 +25,8 @@ async def test_task_that_fails_is_told_to_the_owner() -> None:
     assert not tasks
 
 
-async def test_tasks_that_are_stopped_start_no_more() -> None:
-    """What comes later never runs, and is not reported as forgotten."""
+async def test_no_task_starts_after_finish() -> None:
+    """The rejected coroutine must not cause a "never awaited" warning."""
     tasks = BackgroundTasks(asyncio.get_running_loop())
     running = tasks.start(asyncio.sleep(0, "the end"), "ends by itself")
     await tasks.finish()

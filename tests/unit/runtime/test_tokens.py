@@ -1,4 +1,4 @@
-"""Tokens: an outcome reaches whoever still waits."""
+"""Tests of how results are delivered to waiters."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ from kvnode.errors import NoLeader
 from kvnode.runtime.waiters import Collector, resolve
 
 
-async def test_outcome_delivered_is_a_result_or_an_error() -> None:
-    """Errors are raised in the waiting task."""
+async def test_resolve_sets_a_result_or_an_exception() -> None:
     loop = asyncio.get_running_loop()
     good = loop.create_future()
     bad = loop.create_future()
@@ -22,8 +21,7 @@ async def test_outcome_delivered_is_a_result_or_an_error() -> None:
         await bad
 
 
-async def test_outcome_for_nobody_is_dropped() -> None:
-    """No token, a token that has its outcome, one whose caller went away."""
+async def test_resolve_ignores_missing_completed_and_cancelled_waiters() -> None:
     future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     resolve(None, 1)
     resolve(future, 1)
@@ -35,8 +33,8 @@ async def test_outcome_for_nobody_is_dropped() -> None:
     assert gone.cancelled()
 
 
-def test_collector_of_several_results_gives_them_together() -> None:
-    """In the order of their arrival; an empty one at once."""
+def test_collector_delivers_all_results_together() -> None:
+    """A collector of zero results completes immediately."""
     given: list[list[int]] = []
     collector = Collector(2, given.append)
     resolve(collector, 1)

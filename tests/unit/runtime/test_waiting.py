@@ -1,4 +1,4 @@
-"""Waiting: it ends with an outcome, with news or with the time, and leaves nothing behind."""
+"""Tests of waiting for an outcome or a shard change with a deadline."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ from kvnode.shard.waiters import ShardWaiters
 from tests.sim.loop import run
 
 
-async def test_outcome_in_time_is_the_result_and_the_timer_is_gone() -> None:
-    """What is late is never made."""
+async def test_outcome_before_the_deadline_is_returned_without_building_the_error() -> None:
     loop = asyncio.get_running_loop()
     future = loop.create_future()
     loop.call_soon(resolve, future, 7)
     assert await wait_for_outcome(future, loop.time() + 60, lambda: pytest.fail("it was in time")) == 7
 
 
-def test_outcome_that_does_not_come_is_what_is_late() -> None:
-    """At the time, and not before."""
+def test_missing_outcome_raises_at_the_deadline() -> None:
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()
@@ -33,14 +31,14 @@ def test_outcome_that_does_not_come_is_what_is_late() -> None:
     assert run(wait(), seed=1) == 5.0
 
 
-def test_news_wake_who_waits_for_their_kind() -> None:
-    """A new leader of any of the shards; an entry that is applied is another kind of news. Nothing is waited for afterwards."""
+def test_leader_change_on_any_shard_ends_the_wait() -> None:
+    """No waiter stays registered on any of the shards afterwards."""
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()
         shards = [ShardWaiters(0), ShardWaiters(0)]
 
-        def tell() -> None:
+        def notify() -> None:
             released = [
                 *shards[1].released_by_state(1, holds_more=False),
                 *shards[1].released_by_leader(("n2", 1, False)),
@@ -48,7 +46,7 @@ def test_news_wake_who_waits_for_their_kind() -> None:
             for reply in released:
                 resolve(reply.token, reply.result)
 
-        loop.call_at(2.0, tell)
+        loop.call_at(2.0, notify)
         await wait_for_change(loop.create_future(), 9.0, shards, ShardWaiters.for_leader)
         assert not any(waits.released_by_stop(KvnodeError("stop")) for waits in shards)
         return loop.time()
@@ -56,8 +54,7 @@ def test_news_wake_who_waits_for_their_kind() -> None:
     assert run(wait(), seed=1) == 2.0
 
 
-def test_news_that_do_not_come_end_the_wait_at_its_time() -> None:
-    """Without an error: whoever waited looks for itself."""
+def test_wait_for_change_returns_without_error_at_the_deadline() -> None:
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""What a participant takes from a coordinator, and what it refuses before it reaches the log."""
+"""Tests of how a participant handles a resolve request for a transaction that it has not prepared."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ ONE = Txn(1, b"i" * 16)
 
 
 @simulated
-async def test_resolve_to_commit_without_a_vote_is_refused_and_halts_nobody(harness: TwoPhaseHarness) -> None:
-    """In the log it would break an invariant on every replica, now and at each start."""
+async def test_commit_without_a_prepare_is_rejected_before_the_log(harness: TwoPhaseHarness) -> None:
+    """In the log, the entry would violate an invariant on every replica and on every restart."""
     resolve = two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0, commit=True)
     last = harness.replicas[0].raft.log.last_index
     with pytest.raises(InvalidRequest, match="has not voted"):
@@ -26,8 +26,8 @@ async def test_resolve_to_commit_without_a_vote_is_refused_and_halts_nobody(harn
 
 
 @simulated
-async def test_resolve_to_abort_without_a_vote_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
-    """A vote that comes later finds it."""
+async def test_abort_without_a_prepare_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
+    """The tombstone rejects a prepare that arrives late."""
     await harness.two_phase.participants.serve(
         two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0)
     )

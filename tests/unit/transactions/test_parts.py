@@ -1,4 +1,4 @@
-"""What a transaction's request means for each shard, and one answer from theirs."""
+"""Tests of splitting a transaction by shard and joining the shards' responses."""
 
 from __future__ import annotations
 
@@ -14,24 +14,23 @@ from kvnode.transactions.split import ResultSlot, ShardedTxn, joined, split
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4
-Answer = two_phase_commit_pb2.CollectResponse
+Response = two_phase_commit_pb2.CollectResponse
 MAP = ShardMap(1, {}, (("1",),) * SHARDS)
 
 
 def key_of(shard: int, name: bytes = b"") -> bytes:
-    """A key of the shard; its tag is short, the name is the caller's."""
+    """Return a key that ends in `name` and belongs to `shard`."""
     return next(key for n in range(99) if MAP.shard_of(key := b"{%d}%b" % (n, name)) == shard)
 
 
 def txn(
     *then: kv_pb2.BatchOperation, compare: tuple[Compare, ...] = (), otherwise: object = ()
 ) -> kv_pb2.TxnRequest:
-    """A checked request."""
     return kv_pb2.TxnRequest(then=then, compare=compare, otherwise=otherwise)  # type: ignore[arg-type]
 
 
-def test_request_split_gives_each_shard_what_is_its_own() -> None:
-    """In the request's order; each operation has its place in the answer."""
+def test_split_assigns_each_operation_to_its_shard() -> None:
+    """Operations keep their order, and each one has a slot in the response."""
     a = key_of(0)
     b = key_of(1)
     c = key_of(2)
@@ -49,8 +48,7 @@ def test_request_split_gives_each_shard_what_is_its_own() -> None:
     assert not parts.reads_only
 
 
-def test_shards_of_a_split_request_are_in_order() -> None:
-    """Every attempt asks them alike, whatever comes first in the request."""
+def test_split_orders_shards_by_number() -> None:
     assert list(split(txn(get(key_of(3)), get(key_of(0)), get(key_of(2))), MAP).parts) == [0, 2, 3]
 
 
@@ -66,10 +64,10 @@ def test_shards_of_a_split_request_are_in_order() -> None:
         (txn(ranged(b"p"), otherwise=[ranged(b"q")]), MAP.shard_of(b"p")),
     ],
 )
-def test_anchor_of_a_request_is_the_shard_of_its_first_write_or_else_first_key(
+def test_anchor_is_the_shard_of_the_first_write_or_else_the_first_key(
     request_: kv_pb2.TxnRequest, anchor: int
 ) -> None:
-    """`then` before `else`; without a key that of the first range's prefix. It takes part in any case."""
+    """`then` precedes `else`. Without any key, the prefix of the first range decides."""
     parts = split(request_, MAP)
     assert parts.anchor == anchor
     assert parts.anchor in parts.parts
@@ -84,35 +82,34 @@ def test_anchor_of_a_request_is_the_shard_of_its_first_write_or_else_first_key(
         (txn(put(b"a")), False),
     ],
 )
-def test_request_reads_only_if_no_branch_writes(request_: kv_pb2.TxnRequest, reads_only: bool) -> None:
-    """Which branch is taken is not known before."""
+def test_request_is_read_only_if_neither_branch_writes(request_: kv_pb2.TxnRequest, reads_only: bool) -> None:
     assert split(request_, MAP).reads_only is reads_only
 
 
 @pytest.mark.parametrize(
     ("prefix", "shards"), [(b"p", 4), (b"{p", 4), (b"{}", 4), (b"{p}", 1), (b"x{p}y", 1)]
 )
-def test_range_has_a_part_in_every_shard_where_its_keys_may_be(prefix: bytes, shards: int) -> None:
-    """A complete tag decides the shard of all its keys."""
+def test_range_is_sent_to_every_shard_that_may_have_its_keys(prefix: bytes, shards: int) -> None:
+    """A complete hash tag confines the range to one shard."""
     parts = split(txn(ranged(prefix)), MAP)
     assert (len(parts.parts), len(parts.then[0])) == (shards, shards)
     assert all(MAP.shard_of(prefix + suffix) in parts.parts for suffix in (b"1", b"}2", b"{3}", b"4}"))
 
 
-# ---- joining --------------------------------------------------------------------------------------------------------
+# ---- joining ----
 
 
 def page(*keys: bytes, token: bytes = b"") -> kv_pb2.BatchResult:
-    """A shard's page."""
+    """Return one shard's page of a range."""
     items = [kv_pb2.KeyValue(key=key) for key in keys]
     return kv_pb2.BatchResult(range=kv_pb2.RangeResponse(items=items, count=len(keys), next_page_token=token))
 
 
 def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
-    """The keys and the token of the pages' union."""
+    """Merge the pages and return the resulting keys and page token."""
     request = txn(ranged(b"p", limit=limit))
     parts = ShardedTxn({}, 0, [[ResultSlot(shard, 0) for shard in range(len(pages))]], [], True)
-    found = {shard: Answer(then=[one]) for shard, one in enumerate(pages)}
+    found = {shard: Response(then=[each]) for shard, each in enumerate(pages)}
     response = joined(request, parts, True, found)
     result = response.results[0].range
     assert result.count == len(result.items)
@@ -133,29 +130,27 @@ def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
         (9, [page(b"a", token=b"a"), page(b"b", b"c")], [b"a"], b"a"),
     ],
 )
-def test_pages_of_several_shards_make_one_page(
+def test_pages_of_several_shards_merge_in_key_order(
     limit: int, pages: list[kv_pb2.BatchResult], keys: list[bytes], token: bytes
 ) -> None:
-    """In key order; it ends where the first cut page ends, since that shard's next keys are not known."""
+    """The result ends where the first truncated page ends, because that shard's later keys are unknown."""
     assert merged(limit, *pages) == (keys, token)
 
 
-def test_pages_without_a_limit_have_the_default() -> None:
-    """As a range by itself."""
+def test_merged_page_without_a_limit_uses_the_default() -> None:
     keys = [b"p%03d" % number for number in range(limits.RANGE_LIMIT_DEFAULT + 5)]
     found, token = merged(0, page(*keys[::2]), page(*keys[1::2]))
     assert (found, token) == (keys[:100], keys[99])
 
 
-def test_answer_takes_each_result_from_its_place() -> None:
-    """Of the branch that was taken; the other branch's answers are not looked at."""
+def test_joined_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
     a = key_of(0)
     b = key_of(1)
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])
     results = [kv_pb2.BatchResult(get=kv_pb2.GetResponse(found=True, revision=n)) for n in range(3)]
-    found = {0: Answer(otherwise=[results[0]]), 1: Answer(otherwise=[results[1], results[2]])}
+    found = {0: Response(otherwise=[results[0]]), 1: Response(otherwise=[results[1], results[2]])}
     response = joined(request, split(request, MAP), False, found)
-    assert (response.succeeded, [one.get.revision for one in response.results]) == (False, [1, 0, 2])
+    assert (response.succeeded, [each.get.revision for each in response.results]) == (False, [1, 0, 2])
 
 
 KEYS = st.sampled_from(
@@ -175,31 +170,30 @@ OPERATIONS = st.one_of(
     st.lists(OPERATIONS, max_size=3),
     st.lists(st.builds(Compare, key=KEYS, exists=st.booleans()), max_size=2),
 )
-def test_request_over_shards_answers_as_in_one_shard(
+def test_sharded_execution_matches_a_single_shard(
     present: list[bytes],
     then: list[kv_pb2.BatchOperation],
     otherwise: list[kv_pb2.BatchOperation],
     compare: list[Compare],
 ) -> None:
-    """Whatever it asks: the parts' comparisons, results and pages, joined, are those of one state with all keys."""
-    whole = Machine()
+    single = Machine()
     shards = [Machine() for _ in range(SHARDS)]
     for key in present:
-        whole.put(key)
+        single.put(key)
         shards[MAP.shard_of(key)].put(key)
     request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise)
     parts = split(request, MAP)
-    succeeded = all(ReadSet(shards[shard]).matches(one.compare) for shard, one in parts.parts.items())
-    assert succeeded == ReadSet(whole).matches(compare)
+    succeeded = all(ReadSet(shards[shard]).matches(each.compare) for shard, each in parts.parts.items())
+    assert succeeded == ReadSet(single).matches(compare)
     found = {
-        shard: Answer(
-            then=ReadSet(shards[shard]).results(one.then, 1),
-            otherwise=ReadSet(shards[shard]).results(one.otherwise, 1),
+        shard: Response(
+            then=ReadSet(shards[shard]).results(each.then, 1),
+            otherwise=ReadSet(shards[shard]).results(each.otherwise, 1),
         )
-        for shard, one in parts.parts.items()
+        for shard, each in parts.parts.items()
     }
     response = joined(request, parts, succeeded, found)
-    expected = ReadSet(whole).results(then if succeeded else otherwise, 1)
+    expected = ReadSet(single).results(then if succeeded else otherwise, 1)
     assert len(response.results) == len(expected)
     for answer, wanted in zip(response.results, expected, strict=True):
         if answer.HasField("range"):

@@ -1,4 +1,4 @@
-"""Transactions from the request to the answer, on one node that leads two shards; and what is left when nobody ends them."""
+"""End-to-end tests of transactions and their recovery, on one node that leads two shards."""
 
 from __future__ import annotations
 
@@ -29,37 +29,37 @@ ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
 def run_txn(
     harness: TwoPhaseHarness, *then: Any, seconds: float = 5.0, **fields: Any
 ) -> asyncio.Task[kv_pb2.TxnResponse]:
-    """A transaction begins."""
-    one = kv_pb2.TxnRequest(then=then, **fields)
-    return asyncio.ensure_future(harness.two_phase.router.txn(one, harness.context(seconds)))
+    """Start a transaction."""
+    message = kv_pb2.TxnRequest(then=then, **fields)
+    return asyncio.ensure_future(harness.two_phase.router.txn(message, harness.context(seconds)))
 
 
 def value(harness: TwoPhaseHarness, key: bytes) -> bytes | None:
-    """What the key's shard has applied."""
+    """Return the applied value of `key`, or None if it does not exist."""
     version = harness.replicas[harness.map.shard_of(key)].machine.version(key)
     return version.value if version else None
 
 
-def is_quiet(harness: TwoPhaseHarness) -> bool:
-    """Whether nothing is locked, and no decision waits to be applied."""
-    all_ = [replica.machine.transactions for replica in harness.replicas.values()]
-    return not any(one.prepared or one.spreading for one in all_)
+def all_resolved(harness: TwoPhaseHarness) -> bool:
+    """Return True if no shard has a prepared transaction or a decision left to distribute."""
+    tables = [replica.machine.transactions for replica in harness.replicas.values()]
+    return not any(each.prepared or each.spreading for each in tables)
 
 
-# ---- with two-phase commit ------------------------------------------------------------------------------------------
+# ---- two-phase commit ----
 
 
 @simulated
-async def test_transaction_over_two_shards_is_answered_at_its_decision_and_applied_by_both(
+async def test_cross_shard_transaction_returns_at_its_decision_and_is_applied_by_both_shards(
     harness: TwoPhaseHarness,
 ) -> None:
-    """In the background it is resolved and forgotten; each key has its vote's index as revision."""
+    """Each key's revision is the index of the prepare entry in its shard."""
     a = harness.key(0)
     b = harness.key(1)
     response = await run_txn(harness, put(a, b"1"), get(b), put(b, b"2"))
     assert (response.succeeded, response.results[1].get.found) == (True, False)
     await asyncio.sleep(0.5)
-    assert (value(harness, a), value(harness, b), is_quiet(harness)) == (b"1", b"2", True)
+    assert (value(harness, a), value(harness, b), all_resolved(harness)) == (b"1", b"2", True)
     revisions = [response.results[0].put.revision, response.results[2].put.revision]
     assert revisions == [harness.replicas[n].machine.version(key).revision for n, key in enumerate((a, b))]  # type: ignore[union-attr]
     start, _, name = response.transaction_id.partition(".")
@@ -67,10 +67,9 @@ async def test_transaction_over_two_shards_is_answered_at_its_decision_and_appli
 
 
 @simulated
-async def test_transaction_whose_comparison_fails_in_one_shard_takes_the_other_branch_in_both(
+async def test_comparison_that_fails_in_one_shard_selects_the_else_branch_in_both(
     harness: TwoPhaseHarness,
 ) -> None:
-    """All comparisons of all shards must hold."""
     a = harness.key(0)
     b = harness.key(1)
     compare = [Compare(key=a, exists=False), Compare(key=b, exists=True)]
@@ -82,10 +81,10 @@ async def test_transaction_whose_comparison_fails_in_one_shard_takes_the_other_b
 
 
 @simulated
-async def test_token_of_a_transaction_covers_every_shard_and_the_callers_own(
+async def test_transaction_token_covers_every_shard_and_the_callers_token(
     harness: TwoPhaseHarness,
 ) -> None:
-    """The last one served covers all: what the session saw before, each vote, and the decision; each shard once."""
+    """The last token in the response covers the earlier session, each prepare and the decision."""
     a = harness.key(0)
     b = harness.key(1)
     before = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(shard=1, revision=77)]).SerializeToString()
@@ -100,8 +99,8 @@ async def test_token_of_a_transaction_covers_every_shard_and_the_callers_own(
 
 
 @simulated
-async def test_retry_of_a_transaction_is_answered_as_the_first(harness: TwoPhaseHarness) -> None:
-    """Under another name at the anchor, whose entry remembers the client's request; it changes nothing."""
+async def test_retried_transaction_returns_the_first_result(harness: TwoPhaseHarness) -> None:
+    """The retry has a new transaction id, but the anchor recognizes its request id."""
     a = harness.key(0)
     b = harness.key(1)
     name = request(CLIENT, 1, started=1 << 16)
@@ -111,19 +110,19 @@ async def test_retry_of_a_transaction_is_answered_as_the_first(harness: TwoPhase
     again = await run_txn(harness, put(a), get(b), put(b), request=name)
     assert (again.results, again.transaction_id) == (first.results, first.transaction_id)
     await asyncio.sleep(0.5)
-    assert (value(harness, a), value(harness, b), is_quiet(harness)) == (b"since", b"since", True)
+    assert (value(harness, a), value(harness, b), all_resolved(harness)) == (b"since", b"since", True)
 
 
 @simulated
-async def test_transactions_of_the_same_keys_end_one_after_the_other(harness: TwoPhaseHarness) -> None:
-    """Each reads what the one before it wrote: none is lost."""
+async def test_conflicting_transactions_are_serialized(harness: TwoPhaseHarness) -> None:
+    """Each transaction reads what the previous one wrote."""
     a = harness.key(0)
     b = harness.key(1)
     tasks = [
         run_txn(harness, get(a), get(b), put(a, b"%d" % n), put(b, b"%d" % n), seconds=30.0) for n in range(6)
     ]
     responses = [await task for task in tasks]
-    reads = [(one.results[0].get.value, one.results[1].get.value) for one in responses]
+    reads = [(each.results[0].get.value, each.results[1].get.value) for each in responses]
     assert all(first == second for first, second in reads)
     assert sorted(first for first, _ in reads) == sorted(
         {b"", *(b"%d" % n for n in range(6))} - {value(harness, a)}
@@ -131,8 +130,8 @@ async def test_transactions_of_the_same_keys_end_one_after_the_other(harness: Tw
 
 
 @simulated
-async def test_transaction_that_cannot_vote_in_time_leaves_no_locks(harness: TwoPhaseHarness) -> None:
-    """An older one holds a key for ever: it is aborted, and tried again, until its client's time is over."""
+async def test_transaction_that_cannot_prepare_in_time_leaves_no_locks(harness: TwoPhaseHarness) -> None:
+    """An older transaction never releases its lock, so every attempt is aborted until the deadline."""
     a = harness.key(0)
     b = harness.key(1)
     await harness.prepare(Txn(1, b"old"), part(put(b)), shard=1)
@@ -145,22 +144,21 @@ async def test_transaction_that_cannot_vote_in_time_leaves_no_locks(harness: Two
 
 
 @simulated
-async def test_transaction_whose_caller_goes_away_leaves_no_locks(harness: TwoPhaseHarness) -> None:
-    """Cancelled while it waits for a vote."""
+async def test_cancelled_transaction_leaves_no_locks(harness: TwoPhaseHarness) -> None:
     a = harness.key(0)
     b = harness.key(1)
     await harness.prepare(Txn(1, b"old"), part(put(b)), shard=1)
-    going = run_txn(harness, put(a), put(b))
+    running = run_txn(harness, put(a), put(b))
     await asyncio.sleep(0.1)
     assert harness.replica.machine.transactions.prepared
-    going.cancel()
+    running.cancel()
     await asyncio.sleep(1.0)
     assert not harness.replica.machine.transactions.prepared
 
 
 @simulated
-async def test_transaction_that_reads_too_much_is_refused_for_good(harness: TwoPhaseHarness) -> None:
-    """By the shard that would answer it, or by the coordinator for all together; no other attempt would mend it."""
+async def test_transaction_with_oversized_results_is_rejected_without_retry(harness: TwoPhaseHarness) -> None:
+    """A participant enforces the limit per shard, and the coordinator enforces the total."""
     a = harness.key(0)
     b = harness.key(1)
     await run_txn(harness, put(a, bytes(400)), put(b, bytes(400)))
@@ -176,12 +174,12 @@ async def test_transaction_that_reads_too_much_is_refused_for_good(harness: TwoP
         with pytest.raises(InvalidRequest):
             await run_txn(harness, get(a), get(b))
     await asyncio.sleep(1.0)
-    assert (value(harness, b), is_quiet(harness)) == (bytes(400), True)
+    assert (value(harness, b), all_resolved(harness)) == (bytes(400), True)
 
 
 @simulated
-async def test_transaction_below_a_shards_horizon_starts_again_above_it(harness: TwoPhaseHarness) -> None:
-    """Its coordinator's clock is behind: it learns where to start, once."""
+async def test_transaction_below_a_shards_gc_threshold_restarts_above_it(harness: TwoPhaseHarness) -> None:
+    """The coordinator's clock lags, so it takes its new start time from the shard."""
     a = harness.key(0)
     b = harness.key(1)
     ahead = Txn(harness._clock() + (1 << 30), b"ahead")
@@ -193,28 +191,27 @@ async def test_transaction_below_a_shards_horizon_starts_again_above_it(harness:
     await run_txn(harness, put(a), put(b))
 
 
-# ---- read-only ------------------------------------------------------------------------------------------------------
+# ---- read-only ----
 
 
 @pytest.mark.parametrize("shards", [1, 2])
 @simulated
-async def test_read_only_transaction_writes_no_log(harness: TwoPhaseHarness, shards: int) -> None:
-    """In one shard or over several: no entry, no lock."""
+async def test_read_only_transaction_writes_no_log_entry(harness: TwoPhaseHarness, shards: int) -> None:
     keys = [harness.key(shard) for shard in range(shards)]
     await run_txn(harness, *map(put, keys))
     await asyncio.sleep(0.5)
     last = [replica.raft.log.last_index for replica in harness.replicas.values()]
     response = await run_txn(harness, *map(get, keys), compare=[Compare(key=keys[-1], exists=True)])
-    assert (response.succeeded, [one.get.value for one in response.results]) == (True, [b"t"] * shards)
+    assert (response.succeeded, [each.get.value for each in response.results]) == (True, [b"t"] * shards)
     assert [replica.raft.log.last_index for replica in harness.replicas.values()] == last
 
 
 @pytest.mark.parametrize("shards", [1, 2])
 @simulated
-async def test_read_only_transaction_waits_for_the_end_of_one_that_writes(
+async def test_read_only_transaction_waits_for_a_prepared_writer(
     harness: TwoPhaseHarness, shards: int
 ) -> None:
-    """It may be committed in another shard already."""
+    """The writer may already be committed in another shard."""
     keys = [harness.key(shard) for shard in range(shards)]
     await harness.lock(ONE, put(keys[0], b"new"))
     reading = run_txn(harness, *map(get, keys))
@@ -225,10 +222,9 @@ async def test_read_only_transaction_waits_for_the_end_of_one_that_writes(
 
 
 @simulated
-async def test_read_only_transaction_whose_leader_is_deposed_meanwhile_asks_the_next_one(
+async def test_read_only_transaction_retries_with_the_new_leader_after_a_leader_change(
     harness: TwoPhaseHarness,
 ) -> None:
-    """As a strong read does."""
     harness.answers_rounds = False
     reading = run_txn(harness, get(harness.key(0)))
     await asyncio.sleep(0)
@@ -238,8 +234,10 @@ async def test_read_only_transaction_whose_leader_is_deposed_meanwhile_asks_the_
 
 
 @simulated
-async def test_read_only_transaction_of_one_shard_sees_one_state(harness: TwoPhaseHarness) -> None:
-    """Its vote came after the read's index, and another write after that: both or neither."""
+async def test_read_only_transaction_of_one_shard_sees_a_consistent_snapshot(
+    harness: TwoPhaseHarness,
+) -> None:
+    """A prepare follows the read index, and a put follows the prepare. The read must see both or neither."""
     a = harness.key(0, b"a")
     b = harness.key(0, b"b")
     harness.answers_rounds = False
@@ -251,25 +249,25 @@ async def test_read_only_transaction_of_one_shard_sees_one_state(harness: TwoPha
     await asyncio.sleep(0.5)
     assert not reading.done()
     await harness.decide(ONE)
-    assert [one.get.value for one in (await reading).results] == [b"first", b"second"]
+    assert [each.get.value for each in (await reading).results] == [b"first", b"second"]
 
 
 @simulated
-async def test_read_only_transaction_of_keys_that_change_all_the_time_takes_locks(
+async def test_read_only_transaction_stays_consistent_under_continuous_writes(
     harness: TwoPhaseHarness,
 ) -> None:
-    """After some collections that differ: it ends, with one state of both shards."""
+    """After several lock-free attempts that disagree, the transaction falls back to taking locks."""
     a = harness.key(0)
     b = harness.key(1)
     stopped = False
 
-    async def write_on() -> None:
+    async def keep_writing() -> None:
         number = 0
         while not stopped:
             number += 1
             await run_txn(harness, put(a, b"%d" % number), put(b, b"%d" % number))
 
-    writing = asyncio.ensure_future(write_on())
+    writing = asyncio.ensure_future(keep_writing())
     for _ in range(10):
         response = await run_txn(harness, get(a), get(b))
         assert response.results[0].get.value == response.results[1].get.value
@@ -277,19 +275,18 @@ async def test_read_only_transaction_of_keys_that_change_all_the_time_takes_lock
     await writing
 
 
-# ---- participants ---------------------------------------------------------------------------------------------------
+# ---- participants ----
 
 
-def prepare_request(one: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb2.PrepareRequest:
-    """A coordinator's request."""
+def prepare_request(each: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb2.PrepareRequest:
     return two_phase_commit_pb2.PrepareRequest(
-        transaction=named(one), shard=shard, anchor=0, participants=[0, 1], part=work
+        transaction=named(each), shard=shard, anchor=0, participants=[0, 1], part=work
     )
 
 
 @simulated
-async def test_vote_that_stands_is_answered_again_by_a_full_shard(harness: TwoPhaseHarness) -> None:
-    """Its first answer was lost: what stands is the answer; only new ones are refused."""
+async def test_full_shard_repeats_an_existing_vote(harness: TwoPhaseHarness) -> None:
+    """The limit applies only to new transactions, because the first response may have been lost."""
     participants = harness.two_phase.participants
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 1)
@@ -301,8 +298,8 @@ async def test_vote_that_stands_is_answered_again_by_a_full_shard(harness: TwoPh
 
 
 @simulated
-async def test_request_for_a_shard_that_is_not_led_here_names_who_leads(harness: TwoPhaseHarness) -> None:
-    """Or that it is not held here at all."""
+async def test_prepare_on_a_non_leader_names_the_leader(harness: TwoPhaseHarness) -> None:
+    """A node that does not host the shard raises `StaleShardMap` instead."""
     harness.follow("2")
     participants = harness.two_phase.participants
     with pytest.raises(NotLeader) as error:
@@ -313,14 +310,14 @@ async def test_request_for_a_shard_that_is_not_led_here_names_who_leads(harness:
 
 
 @simulated
-async def test_status_asked_for_says_what_the_anchor_knows_and_decides_only_with_a_push(
+async def test_status_request_decides_a_transaction_only_with_push(
     harness: TwoPhaseHarness,
 ) -> None:
-    """A push where nothing is known leaves a tombstone; one where it is decided changes nothing."""
+    """A push aborts an undecided or unknown transaction and does not change a decided one."""
     participants = harness.two_phase.participants
 
-    async def status(one: Txn, push: bool = False) -> State:
-        asked = two_phase_commit_pb2.TransactionStatusRequest(transaction=named(one), anchor=0, push=push)
+    async def status(each: Txn, push: bool = False) -> State:
+        asked = two_phase_commit_pb2.TransactionStatusRequest(transaction=named(each), anchor=0, push=push)
         name = two_phase_commit_pb2.TransactionState.Name((await participants.serve(asked)).state)
         return State(name.removeprefix("TRANSACTION_STATE_"))
 
@@ -334,8 +331,8 @@ async def test_status_asked_for_says_what_the_anchor_knows_and_decides_only_with
 
 
 @simulated
-async def test_collection_of_keys_that_are_always_locked_is_a_conflict(harness: TwoPhaseHarness) -> None:
-    """The transaction then takes locks itself."""
+async def test_lock_free_read_of_a_key_that_stays_locked_is_a_conflict(harness: TwoPhaseHarness) -> None:
+    """The conflict makes the coordinator fall back to taking locks."""
     await harness.lock(ONE, put(b"k"))
     collect = two_phase_commit_pb2.CollectRequest(shard=0, part=part(get(b"k"), ranged(b"k")))
     with pytest.raises(Conflict):
@@ -343,23 +340,23 @@ async def test_collection_of_keys_that_are_always_locked_is_a_conflict(harness: 
     assert harness.loop.time() <= PUSH_AFTER + 0.1
 
 
-# ---- recovery -------------------------------------------------------------------------------------------------------
+# ---- recovery ----
 
 
 @simulated
 async def test_transaction_whose_coordinator_died_before_the_decision_is_aborted(
     harness: TwoPhaseHarness,
 ) -> None:
-    """After the push time-out, from whichever shard: the locks go everywhere."""
+    """Every shard releases its locks after the push timeout."""
     a = harness.key(0)
     b = harness.key(1)
     await harness.prepare(ONE, part(put(a)), shard=0)
     await harness.prepare(ONE, part(put(b)), shard=1)
     harness.recovers = True
     await asyncio.sleep(PUSH_AFTER * 0.9)
-    assert not is_quiet(harness)
+    assert not all_resolved(harness)
     await asyncio.sleep(PUSH_AFTER)
-    assert (is_quiet(harness), harness.state(ONE, 0), harness.state(ONE, 1)) == (
+    assert (all_resolved(harness), harness.state(ONE, 0), harness.state(ONE, 1)) == (
         True,
         State.ABORTED,
         State.ABORTED,
@@ -370,7 +367,7 @@ async def test_transaction_whose_coordinator_died_before_the_decision_is_aborted
 async def test_transaction_whose_coordinator_died_after_the_decision_is_committed(
     harness: TwoPhaseHarness,
 ) -> None:
-    """Its anchor spreads the decision, and forgets it when all have applied it."""
+    """The anchor distributes the decision until all participants have applied it."""
     a = harness.key(0)
     b = harness.key(1)
     await harness.prepare(ONE, part(put(a)), shard=0)
@@ -378,12 +375,13 @@ async def test_transaction_whose_coordinator_died_after_the_decision_is_committe
     await harness.decide(ONE)
     harness.recovers = True
     await asyncio.sleep(PUSH_AFTER * 2)
-    assert (is_quiet(harness), value(harness, a), value(harness, b)) == (True, b"t", b"t")
+    assert (all_resolved(harness), value(harness, a), value(harness, b)) == (True, b"t", b"t")
 
 
 @simulated
-async def test_strong_write_blocked_by_a_dead_coordinators_lock_goes_on(harness: TwoPhaseHarness) -> None:
-    """It waits little longer than the push time-out."""
+async def test_strong_write_blocked_by_a_dead_coordinator_proceeds_after_the_push_timeout(
+    harness: TwoPhaseHarness,
+) -> None:
     key = harness.key(1)
     await harness.prepare(ONE, part(put(key)), shard=1)
     harness.recovers = True
@@ -394,40 +392,39 @@ async def test_strong_write_blocked_by_a_dead_coordinators_lock_goes_on(harness:
 
 
 @simulated
-async def test_transaction_ended_by_an_operator_ends_wherever_it_is_under_way(
+async def test_manual_resolve_ends_the_transaction_in_every_shard(
     harness: TwoPhaseHarness,
 ) -> None:
-    """And says how."""
     for shard in (0, 1):
         await harness.prepare(ONE, part(put(harness.key(shard))), shard=shard)
         await harness.prepare(TWO, part(put(harness.key(shard, b"2"))), shard=shard)
     await harness.decide(TWO)
-    assert [await harness.two_phase.pushes.end(one, 0) for one in (ONE, TWO)] == [False, True]
-    assert [harness.state(one, 1) for one in (ONE, TWO)] == [State.ABORTED, State.COMMITTED]
+    assert [await harness.two_phase.pushes.end(each, 0) for each in (ONE, TWO)] == [False, True]
+    assert [harness.state(each, 1) for each in (ONE, TWO)] == [State.ABORTED, State.COMMITTED]
 
 
 async def abandon_many(harness: TwoPhaseHarness) -> list[Txn]:
     """Prepare more transactions in shard 1 than a node pushes at once, and push them all."""
     abandoned = [txn(number, 10 + number) for number in range(1, AT_ONCE_PER_ANCHOR_MAX + 4)]
-    for number, one in enumerate(abandoned):
-        await harness.prepare(one, part(put(harness.key(1, b"%d" % number))), shard=1)
-    for one in abandoned:
-        harness.two_phase.pushes.push(1, one)
+    for number, each in enumerate(abandoned):
+        await harness.prepare(each, part(put(harness.key(1, b"%d" % number))), shard=1)
+    for each in abandoned:
+        harness.two_phase.pushes.push(1, each)
     return abandoned
 
 
 @simulated
-async def test_pushes_beyond_the_limit_follow_when_others_end(harness: TwoPhaseHarness) -> None:
-    """They wait in a backlog and need no further step."""
+async def test_pushes_beyond_the_limit_run_when_others_end(harness: TwoPhaseHarness) -> None:
+    """The extra pushes wait in a backlog and need no further call to `step`."""
     abandoned = await abandon_many(harness)
     assert len(harness.two_phase.pushes._tasks) == AT_ONCE_PER_ANCHOR_MAX
     await asyncio.sleep(0.5)
-    assert {harness.state(one, 1) for one in abandoned} == {State.ABORTED}
+    assert {harness.state(each, 1) for each in abandoned} == {State.ABORTED}
 
 
 @simulated
 async def test_backlog_of_a_shard_that_has_moved_away_is_dropped(harness: TwoPhaseHarness) -> None:
-    """The pushes in flight end after the node has given the shard up."""
+    """The pushes in flight end after the node has removed its replica."""
     await abandon_many(harness)
     harness.driver.forget(1)
     del harness.replicas[1]
