@@ -14,7 +14,7 @@ import grpc
 
 import kvclient
 from kvapi.v1 import kv_pb2
-from kvclient import OperationState
+from kvclient import WriteState
 from kvcommon.hashing import shard_of
 from tests.sim.history import Kind, Operation, Outcome, check_revision_order
 
@@ -24,8 +24,8 @@ from .workload import FINAL_TIMEOUT_S, Client, Failure, Pinned, Workload
 KEYS = 3
 SETTLED_S_MAX = 30.0
 """The time after healing within which every acknowledged write must reach a final state."""
-_FINAL_STATES = (OperationState.APPLIED, OperationState.SUPERSEDED, OperationState.SETTLED)
-_KNOWN = (str(OperationState.APPLIED), str(OperationState.SUPERSEDED))
+_FINAL_STATES = (WriteState.APPLIED, WriteState.SUPERSEDED, WriteState.SETTLED)
+_KNOWN = (str(WriteState.APPLIED), str(WriteState.SUPERSEDED))
 
 
 async def await_write_statuses(workload: Workload, client: Client) -> None:
@@ -38,10 +38,10 @@ async def await_write_statuses(workload: Workload, client: Client) -> None:
     slots = asyncio.Semaphore(16)
     loop = asyncio.get_running_loop()
 
-    async def poll(operation_id: str, deadline: float) -> kvclient.OperationResult:
+    async def poll(operation_id: str, deadline: float) -> kvclient.WriteStatus:
         while True:
             try:
-                status = await client.kv.operation(operation_id, timeout=5)
+                status = await client.kv.write_status(operation_id, timeout=5)
             except kvclient.KvError:
                 if loop.time() > deadline:
                     raise
@@ -67,11 +67,11 @@ async def query_write_status(workload: Workload, client: Client, write: Op) -> N
     timeout = client.timeout()
     op = workload.invoke(client.name, "fate", write.key, write.value, timeout=timeout)
     await workload.record_outcome(
-        op, client.kv.operation(write.more["operation_id"], timeout=timeout), _status_fields, reads=True
+        op, client.kv.write_status(write.more["operation_id"], timeout=timeout), _status_fields, reads=True
     )
 
 
-def _status_fields(status: kvclient.OperationResult) -> dict[str, Any]:
+def _status_fields(status: kvclient.WriteStatus) -> dict[str, Any]:
     more = {"state": str(status.state), "reason": str(status.reason), "superseded_by": status.superseded_by}
     return {"revision": status.revision or None, "node": status.served.node, "more": more}
 
@@ -240,7 +240,7 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
         state = "not reported" if status is None else status.more["state"]
         if state not in [str(ended) for ended in _FINAL_STATES]:
             fail("an acknowledged eventual write is applied or superseded", put, f"its state is {state}")
-        elif status is not None and state == str(OperationState.APPLIED) and status.revision:
+        elif status is not None and state == str(WriteState.APPLIED) and status.revision:
             other = applied.setdefault(status.revision, value)
             if other != value:
                 fail(
@@ -261,11 +261,11 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
             fail("a read returns a value that was written", read)
         elif write.outcome is Outcome.FAILED:
             fail("a definitely failed write took effect", write, read)
-        elif status is not None and status.more["state"] == str(OperationState.SUPERSEDED):
+        elif status is not None and status.more["state"] == str(WriteState.SUPERSEDED):
             fail("a superseded write has no effect", status, read)
         elif (
             status is not None
-            and status.more["state"] == str(OperationState.APPLIED)
+            and status.more["state"] == str(WriteState.APPLIED)
             and status.revision != read.revision
         ):
             fail("a write is read at the revision that its status reports", status, read)

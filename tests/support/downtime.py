@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 import kvclient
 from kvcommon.hashing import shard_of
 from tests.support import harness
+from tests.support.values import bytes_of
 
 VALUE = b"value"
 COUNTER = b"gaps/counter"
@@ -154,7 +155,7 @@ class Load:
 
     async def _txn(self, shard: int, name: bytes) -> list[bytes]:
         keys = [self._key(name, shard + offset) for offset in range(3)]
-        await self._client.txn().then(*(kvclient.Put(key, VALUE) for key in keys)).run()
+        await self._client.txn().then(*(kvclient.Put(key, VALUE) for key in keys)).commit()
         return keys
 
     async def _get(self, shard: int, name: bytes) -> list[bytes]:
@@ -162,9 +163,9 @@ class Load:
         return []
 
     async def _increment(self, shard: int, name: bytes) -> list[bytes]:
-        async def add(transaction: kvclient.AsyncTransaction) -> None:
+        async def add(transaction: kvclient.AsyncOptimisticTransaction) -> None:
             for key in (self._key(COUNTER, 0), self._key(COUNTER, 1)):
-                value = await transaction.get(key)
+                value = bytes_of(await transaction.get(key))
                 transaction.put(key, str(int(value or 0) + 1))
 
         await self._client.run_in_transaction(add)

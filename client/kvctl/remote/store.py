@@ -24,7 +24,7 @@ def open_client(context: Context, *, waits_for_cluster: bool = False) -> Iterato
     With `waits_for_cluster`, unreachable nodes are not an error yet, because the caller's operation retries.
     """
     import kvclient
-    from kvclient.errors import TLS_ADVICE
+    from kvcommon.errors import TLS_ADVICE
     from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
     endpoints = context.endpoints

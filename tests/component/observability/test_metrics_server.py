@@ -116,7 +116,10 @@ async def test_scrape_returns_prometheus_text_by_default() -> None:
 
 async def test_scrape_honours_openmetrics_and_gzip_accept_headers() -> None:
     async with running_endpoint() as endpoint:
-        request = b"GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
+        request = (
+            b"GET /metrics HTTP/1.1\r\nHost: h\r\n"
+            b"Accept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
+        )
         status, headers, body = split_response(await endpoint.send(request))
         assert status == 200
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
@@ -135,7 +138,7 @@ async def test_head_request_returns_headers_without_body() -> None:
 async def test_name_parameter_filters_metrics() -> None:
     async with running_endpoint() as endpoint:
         _, _, body = split_response(
-            await endpoint.send(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\n\r\n")
+            await endpoint.send(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\nHost: h\r\n\r\n")
         )
         assert [line for line in body.splitlines() if not line.startswith(b"#")] == [
             b'kvnode_peer_phi{peer="n2"} 0.5'
@@ -145,13 +148,15 @@ async def test_name_parameter_filters_metrics() -> None:
 @pytest.mark.parametrize(
     ("request_", "status", "fragment"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", 200, b'kvnode n&lt;1&gt;</h1><p><a href="/metrics">'),
-        (b"GET /other HTTP/1.1\r\n\r\n", 404, b"there is /metrics"),
-        (b"GET /metrics/ HTTP/1.1\r\n\r\n", 404, b"there is /metrics"),
-        (b"POST /metrics HTTP/1.1\r\nContent-Length: 0\r\n\r\n", 405, b"only GET"),
-        (b"GET /metrics\r\n\r\n", 400, b"not an HTTP request"),
-        (b"\x16\x03\x01\r\n\r\n", 400, b"not an HTTP request"),
-        (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"not an HTTP request"),
+        (b"GET / HTTP/1.1\r\nHost: h\r\n\r\n", 200, b'kvnode n&lt;1&gt;</h1><p><a href="/metrics">'),
+        (b"GET /other HTTP/1.1\r\nHost: h\r\n\r\n", 404, b"are at /metrics"),
+        (b"GET /metrics/ HTTP/1.1\r\nHost: h\r\n\r\n", 404, b"are at /metrics"),
+        (b"POST /metrics HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n\r\n", 405, b"only GET"),
+        (b"GET / HTTP/1.0\r\n\r\n", 200, b"<h1>"),
+        (b"GET /metrics HTTP/1.1\r\n\r\n", 400, b"no Host header"),
+        (b"GET /metrics\r\n\r\n", 400, b"malformed HTTP"),
+        (b"\x16\x03\x01\r\n\r\n", 400, b"malformed HTTP"),
+        (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"malformed HTTP"),
     ],
 )
 async def test_other_requests_do_not_read_metrics(request_: bytes, status: int, fragment: bytes) -> None:
@@ -168,7 +173,7 @@ async def test_stalled_event_loop_returns_503(monkeypatch: pytest.MonkeyPatch) -
     async with running_endpoint(responsive=False) as endpoint:
         status, _, body = split_response(await endpoint.send())
         assert status == 503
-        assert b"event loop has not answered" in body
+        assert b"event loop has not responded" in body
         endpoint.loop.run()
         assert endpoint.values.reads == 0
         monkeypatch.setattr(server, "LOOP_WAIT_MAX", 10.0)
@@ -213,7 +218,7 @@ async def test_connections_over_the_limit_are_closed(
         idle = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
         assert await endpoint.send() == b""
         for _, writer in idle:
-            writer.write(b"GET / HTTP/1.1\r\n\r\n")
+            writer.write(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")
         for reader, writer in idle:
             assert split_response(await reader.read())[0] == 200
             writer.close()

@@ -152,11 +152,11 @@ def test_dashboard_is_valid_for_grafana() -> None:
 def test_docs_list_exactly_the_defined_metrics() -> None:
     """If this test fails, run `python tools/metrics_table.py`."""
     text = metrics_table.PAGE.read_text()
-    assert metrics_table.written(text) == text
-    known = names_of_samples() | {metrics_table.shown(family) for family in FAMILIES}
+    assert metrics_table.update_page(text) == text
+    known = names_of_samples() | {metrics_table.query_name(family) for family in FAMILIES}
     named = set(NAME.findall(text))
     assert named <= known
-    assert {metrics_table.shown(family) for family in FAMILIES} <= named
+    assert {metrics_table.query_name(family) for family in FAMILIES} <= named
     assert BUILTIN_METRICS - {"up"} <= named
 
 

@@ -85,7 +85,10 @@ BAD: dict[str, tuple[Txn, str]] = {
         txn(compare=[Compare(key=b"k", exists=True, operator=GREATER)]),
         "compare[0].operator",
     ),
-    "exists with less": (txn(compare=[Compare(key=b"k", exists=False, operator=LESS)]), "compare[0].operator"),
+    "exists with less": (
+        txn(compare=[Compare(key=b"k", exists=False, operator=LESS)]),
+        "compare[0].operator",
+    ),
     # operations
     "empty operation": (txn(Operation()), "then[0]"),
     "empty second operation": (txn(get(), Operation()), "then[1]"),
@@ -153,7 +156,9 @@ GOOD = {
     "a key that is read and written": txn(get(), put(), get(), compare=[Compare(key=b"k", revision=0)]),
     "strong operations": txn(get(consistency=STRONG), put(key=b"a", consistency=STRONG)),
     "a large page of keys": txn(ranged(limit=limits.RANGE_LIMIT_MAX, keys_only=True)),
-    "a request id and a session": txn(put(), request=REQUEST_ID, session=kv_pb2.SessionToken().SerializeToString()),
+    "a request id and a session": txn(
+        put(), request=REQUEST_ID, session=kv_pb2.SessionToken().SerializeToString()
+    ),
     "ordering comparisons": txn(
         compare=[
             Compare(key=b"k", value=b"v", operator=GREATER),

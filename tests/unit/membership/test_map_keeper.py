@@ -59,7 +59,7 @@ def controller_of_n3(peers: Peers, epochs: list[int], refusing: Collection[str] 
         "headers": headers,
         "transport": peers,
     }
-    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_level"))
+    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_version"))
     return ClusterMapController(
         MAP,
         "",

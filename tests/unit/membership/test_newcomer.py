@@ -122,7 +122,7 @@ async def test_empty_nodes_wait_while_a_peer_is_unreachable(hosts: Hosts) -> Non
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     reason = await hosts.wait_reasons["n1"].get()
     assert (
-        "n3 does not answer (n3: nobody listens there). Start n3; or, if this cluster is not new, the nodes that"
+        "n3 does not respond (n3: connection refused). Start n3. If the cluster is not new, start the nodes"
         in reason
     )
     await asyncio.sleep(LONG)
@@ -142,7 +142,7 @@ async def test_empty_nodes_do_not_bootstrap_if_a_peer_knows_the_cluster(hosts: H
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     for name in ("n1", "n2"):
         assert (await hosts.wait_reasons[name].get()).endswith(
-            f"If the other one is lost: kvctl node replace {name}"
+            f"If the old directory is lost, run: kvctl node replace {name}"
         )
     await asyncio.sleep(LONG)
     assert not any(each.done() for each in starting)
@@ -182,7 +182,7 @@ async def test_nodes_with_different_settings_do_not_bootstrap(hosts: Hosts) -> N
     starting = [hosts.start(make_config(name, shards)) for name, shards in (("n1", 4), ("n2", 4), ("n3", 16))]
     for name, other, theirs, ours in (("n1", "n3", 16, 4), ("n3", "n1", 4, 16)):
         reason = await hosts.wait_reasons[name].get()
-        assert reason.startswith(f"{other} would found another cluster: it has ")
+        assert reason.startswith(f"{other} has different cluster settings")
         assert reason.index(f"{theirs} shards") < reason.index(f"{ours} shards")
     await asyncio.sleep(LONG)
     assert not any(each.done() for each in starting)
@@ -198,7 +198,7 @@ def test_node_of_another_cluster_counts_as_unreachable(has_data: bool) -> None:
             hosts.set_member("n3", founded(make_config("n1")), "play")
         else:
             hosts.start(make_config("n3", cluster_id="play"))
-        assert "n3 does not answer (n3: " in (reason := await hosts.wait_reasons["n1"].get())
+        assert "n3 does not respond (n3: " in (reason := await hosts.wait_reasons["n1"].get())
         assert "cluster play" in reason
         assert not any(each.done() for each in starting)
 
@@ -213,7 +213,7 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
 
     hosts.handlers["n2"] = refuse
     hosts.start(make_config("n1"))
-    assert "n2, n3 do not answer (n2: this node is starting)" in await hosts.wait_reasons["n1"].get()
+    assert "n2, n3 do not respond (n2: this node is starting)" in await hosts.wait_reasons["n1"].get()
 
 
 @pytest.mark.parametrize(
@@ -224,7 +224,7 @@ async def test_wait_reason_quotes_the_peers_error(hosts: Hosts) -> None:
         (
             16,
             cluster_version.MAX_SUPPORTED,
-            "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4",
+            "the cluster has 4 shards, but n3 is configured for 16: set cluster.shards = 4",
         ),
     ],
 )
@@ -248,5 +248,5 @@ def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
 async def test_empty_node_rejects_introduction_from_another_cluster(hosts: Hosts) -> None:
     hosts.start(make_config("n1"))
     request = members_pb2.IntroduceRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
-    with pytest.raises(KvnodeError, match="n1 is for cluster unit, not for play"):
+    with pytest.raises(KvnodeError, match="n1 is configured for cluster unit, but .* for cluster play"):
         await hosts.handlers["n1"](request)

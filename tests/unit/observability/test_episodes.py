@@ -80,7 +80,7 @@ async def test_election_span_covers_the_time_without_a_leader() -> None:
     (span,) = harness.spans()
     assert (span["name"], span["ms"], span["kvnode.term"]) == ("kvnode.election", 1200, "7")
     assert (span["kvnode.leader"], span["kvnode.leader.previous"]) == ("n1", "n2")
-    assert span["kvnode.cause"] == "the leader before was FAILED"
+    assert span["kvnode.cause"] == "the previous leader was FAILED"
 
 
 async def test_disk_stall_and_snapshot_spans_have_duration_and_cause() -> None:

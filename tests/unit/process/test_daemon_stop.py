@@ -23,7 +23,7 @@ def make_process(drain: Any = done, stop: Any = done) -> Process:
     """Return a process whose node drains and stops with the given coroutine functions."""
     config: Any = SimpleNamespace(security=None)
     process: Any = Process(config, lambda: config, SystemdNotifier({}))
-    process._supervision = SimpleNamespace(stop=lambda: None)
+    process._watchdog = SimpleNamespace(stop=lambda: None)
     process._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
     process._node = SimpleNamespace(
@@ -57,7 +57,10 @@ async def test_failed_final_write_exits_as_a_disk_failure() -> None:
 
 async def test_hanging_shutdown_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(daemon, "STOP_MAX", 0.01)
-    assert await shut_down(make_process(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
+    assert await shut_down(make_process(drain=asyncio.Event().wait)) == (
+        1,
+        "the shutdown did not finish within 0.01 s",
+    )
 
 
 async def test_fatal_error_during_shutdown_exits_immediately() -> None:

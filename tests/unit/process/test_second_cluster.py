@@ -27,4 +27,4 @@ async def test_node_whose_cluster_outgrows_its_configuration_warns_once() -> Non
         for _ in range(2):
             process._warn_if_alone()
     assert [(entry["log_level"], entry["others"]) for entry in logs] == [("warning", ["n2"])]
-    assert "would found a second cluster" in logs[0]["event"]
+    assert "would bootstrap a second cluster" in logs[0]["event"]

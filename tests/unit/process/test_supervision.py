@@ -27,7 +27,7 @@ class RecordingNotifier(SystemdNotifier):
     def listens(self) -> bool:
         return True
 
-    def _tell(self, message: str) -> None:
+    def _send(self, message: str) -> None:
         self.messages.append(message)
         if self.sent:
             self.sent.set()
@@ -175,11 +175,11 @@ def test_replay_extends_the_timeout_and_reports_progress() -> None:
     assert list(replaying(records(), notifier, lambda: time)) == list(range(5_000))
     assert notifier.messages == [
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: the log is being replayed",
+        "STATUS=RECOVERING: replaying the WAL",
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: 2,048 records of the log replayed in 1 s",
+        "STATUS=RECOVERING: 2,048 WAL records replayed in 1 s",
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: 4,096 records of the log replayed in 2 s",
+        "STATUS=RECOVERING: 4,096 WAL records replayed in 2 s",
     ]
 
 
@@ -209,5 +209,5 @@ def test_fast_replay_reports_only_its_start() -> None:
     assert len(list(replaying(range(10_000), notifier, lambda: 0.0))) == 10_000
     assert notifier.messages == [
         "EXTEND_TIMEOUT_USEC=30000000",
-        "STATUS=RECOVERING: the log is being replayed",
+        "STATUS=RECOVERING: replaying the WAL",
     ]

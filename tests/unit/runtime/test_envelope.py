@@ -33,7 +33,7 @@ def make_headers(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) ->
         "cluster_id": "c1",
         "uid": f"uid-{me}",
         "incarnation": 2,
-        "lives": IncarnationTracker({"uid-b": Incarnation(2, BOOT_ID)}, lambda: None),
+        "incarnations": IncarnationTracker({"uid-b": Incarnation(2, BOOT_ID)}, lambda: None),
         "check_start": lambda peer, mark, address: None,
         **fields,
     }
@@ -92,11 +92,11 @@ def test_header_has_the_message_type_of_its_protocol(message: Any, kind: int) ->
     ("changes", "reason"),
     [
         ({"cluster_id": "other"}, "belongs to cluster c1"),
-        ({"cluster_id": ""}, "none"),
-        ({"protocol_version": 99}, "speaks level 99.*install a release that both know"),
-        ({"history": GENERATION + 1}, "another cluster that was founded as c1"),
-        ({"history": 0}, "does not say which founding"),
-        ({"to_node": "c"}, "this is a"),
+        ({"cluster_id": ""}, "unset"),
+        ({"protocol_version": 99}, "uses cluster version 99.*support a common version"),
+        ({"history": GENERATION + 1}, "another generation of cluster c1"),
+        ({"history": 0}, "did not state its generation"),
+        ({"to_node": "c"}, "a received a message for 'c'"),
         ({"from_node": "z"}, "not a peer of a"),
         ({"from_node": "a"}, "not a peer of a"),
         ({"from_node": ""}, "not a peer of a"),
@@ -118,7 +118,7 @@ def test_member_with_a_new_data_directory_is_rejected() -> None:
 def test_message_of_any_supported_cluster_version_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     """During an upgrade, members learn the new cluster version at different times."""
     message = message_from_b(protocol_version=cluster_version.MAX_SUPPORTED + 1)
-    with pytest.raises(WrongCluster, match="speaks level"):
+    with pytest.raises(WrongCluster, match="uses cluster version"):
         make_headers().check(message)
     monkeypatch.setattr(cluster_version, "newest", lambda: cluster_version.MAX_SUPPORTED + 1)
     make_headers().check(message)
@@ -127,7 +127,7 @@ def test_message_of_any_supported_cluster_version_is_accepted(monkeypatch: pytes
 def test_rejected_message_updates_neither_clock_nor_incarnations() -> None:
     seen: list[int] = []
     saved: list[bool] = []
-    receiver = make_headers(lives=IncarnationTracker({}, lambda: saved.append(True)))
+    receiver = make_headers(incarnations=IncarnationTracker({}, lambda: saved.append(True)))
     receiver.observe = lambda stamp: bool(seen.append(stamp)) or True
     heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[BOOT_ID])
     with pytest.raises(WrongCluster):

@@ -26,7 +26,7 @@ BOOT_IDS = (11, 12)
 def stamper(incarnation: int) -> Heartbeats:
     """Return a bare `Heartbeats` that can only create and decode the stamps of `incarnation`."""
     instance = Heartbeats.__new__(Heartbeats)
-    instance._envelopes = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
+    instance._headers = SimpleNamespace(incarnation=incarnation)  # type: ignore[assignment]
     return instance
 
 
@@ -199,7 +199,7 @@ async def test_response_confirms_only_the_round_and_send_time_of_its_request() -
     answer = failure_detection_pb2.HeartbeatResponse(round=4, state=NODE_STATE_ACTIVE)
     answer.acks.add(shard=0, accepted=True)
     sent_at = asyncio.get_running_loop().time() - 1.0
-    peers.heartbeats._on_answer("n2", NODE_STATE_ACTIVE, sent_at, answer)
+    peers.heartbeats._on_outcome("n2", NODE_STATE_ACTIVE, sent_at, answer)
     assert confirmed == [(4, sent_at)]
     peers.heartbeats.stop()
 
@@ -267,7 +267,7 @@ def test_rejected_heartbeats_are_logged_once_after_a_grace_period() -> None:
             assert logs == []
             await asyncio.sleep(5.0)
             assert [(entry["event"], entry["peer"], entry["error"]) for entry in logs] == [
-                ("heartbeat refused", "n2", "another cluster")
+                ("heartbeat rejected", "n2", "another cluster")
             ]
             del peers.refusing["n2"]
             await asyncio.sleep(1.0)
@@ -283,9 +283,9 @@ def test_rejected_heartbeats_are_logged_once_after_a_grace_period() -> None:
 async def test_node_stops_when_a_peer_reports_its_data_directory_as_stale() -> None:
     """The node may have forgotten votes and acknowledgements. A report about another node is ignored."""
     peers = Peers()
-    peers.heartbeats._on_refused("n2", OldCopy("n3 has run since", node="n3"))
+    peers.heartbeats._on_rejected("n2", OldCopy("n3 has run since", node="n3"))
     with pytest.raises(OldCopy):
-        peers.heartbeats._on_refused("n2", OldCopy("n1 has run since", node="n1"))
+        peers.heartbeats._on_rejected("n2", OldCopy("n1 has run since", node="n1"))
 
 
 @pytest.mark.interpreted

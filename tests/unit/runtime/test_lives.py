@@ -100,7 +100,7 @@ def test_stale_directory_is_rejected_however_often_it_is_started(
     directory.send_heartbeat(tracker)
     for _ in range(starts_of_the_copy):
         copy.started()
-        with pytest.raises(OldCopy, match=r"Never start it again.*kvctl node replace n3") as refused:
+        with pytest.raises(OldCopy, match=r"Never start this copy again.*kvctl node replace n3") as refused:
             copy.send_heartbeat(tracker)
         assert refused.value.metadata["node"] == "n3"  # This field tells the stale node to stop.
     directory.send_message(tracker)

@@ -43,7 +43,7 @@ class Peer:
 @pytest.fixture(autouse=True)
 def short_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the interval of the stall check to keep the tests fast."""
-    monkeypatch.setattr(snapshots, "LOOK_INTERVAL", 0.01)
+    monkeypatch.setattr(snapshots, "POLL_INTERVAL", 0.01)
 
 
 def sender_to(peer: Peer) -> Snapshots:
@@ -92,7 +92,7 @@ async def test_stalled_snapshot_is_aborted(monkeypatch: pytest.MonkeyPatch) -> N
     """Otherwise the shard would stay under-replicated and other snapshots would stay queued."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.05)
     peer = Peer(2, 0.0)
-    with pytest.raises(PeerUnreachable, match="n2 has taken nothing of a snapshot"):
+    with pytest.raises(PeerUnreachable, match="transfer to n2 made no progress"):
         await deliver(peer)
     await asyncio.sleep(0)
     assert peer.ended

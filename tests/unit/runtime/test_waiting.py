@@ -40,7 +40,7 @@ def test_leader_change_on_any_shard_ends_the_wait() -> None:
 
         def notify() -> None:
             released = [
-                *shards[1].released_by_state(1, holds_more=False),
+                *shards[1].released_by_state(1, has_new_pending=False),
                 *shards[1].released_by_leader(("n2", 1, False)),
             ]
             for reply in released:
