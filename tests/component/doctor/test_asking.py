@@ -53,7 +53,7 @@ async def test_members_include_invited_nodes_but_not_leaving_or_waiting_ones() -
         node_shards("n1", "10.0.0.1:7401"),
         node_shards("n2~2", "10.0.0.2:7402"),
         node_shards("n3", "10.0.0.3:7401", plan=cluster_pb2.MEMBER_PLAN_REMOVE),
-        node_shards("n4", "10.0.0.4:7401", uid="", waits_for="it is invited, and has not come yet"),
+        node_shards("n4", "10.0.0.4:7401", uid="", waits_for="it was added but has not joined yet"),
         node_shards("n5", "10.0.0.5:7401", waits_for="its data directory is empty"),
     ]
     async with serving(node) as address:
@@ -80,7 +80,7 @@ async def test_bootstrapping_node_reports_what_it_is_waiting_for(transport: str)
         answer = await ask(address, transport)
     finally:
         await bootstrap_server.stop()
-    assert answer == ProbeFailure("this node serves nothing yet: n2 is no member yet", is_new=True)
+    assert answer == ProbeFailure("this node is not serving yet: n2 is no member yet", is_new=True)
 
 
 async def test_clock_offset_is_measured_from_the_midpoint_of_the_call() -> None:

@@ -57,7 +57,7 @@ class Hosts:
         return HISTORY
 
     def start(self, config: Config) -> asyncio.Task[ClusterMap]:
-        """Start an empty node with the directory uid that `founded` expects."""
+        """Start an empty node with the directory uid that `bootstrap_map` expects."""
         name = config.node.name
         transport: Any = self
         bootstrapper = Bootstrapper(
@@ -248,5 +248,5 @@ def test_node_that_is_incompatible_with_the_cluster_fails_instead_of_waiting(
 async def test_empty_node_rejects_introduction_from_another_cluster(hosts: Hosts) -> None:
     hosts.start(make_config("n1"))
     request = members_pb2.IntroduceRequest(message=message_pb2.Message(cluster_id="play", from_node="n2"))
-    with pytest.raises(KvnodeError, match="n1 is configured for cluster unit, but .* for cluster play"):
+    with pytest.raises(KvnodeError, match=r"n1 is configured for cluster unit, but .* for cluster play"):
         await hosts.handlers["n1"](request)

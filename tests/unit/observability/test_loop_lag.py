@@ -68,7 +68,7 @@ def test_lag_is_the_lateness_of_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
     assert lag.lags.min_us == 0
 
 
-def test_greatest_lag_includes_a_stall_in_progress(loop: FakeLoop, lag: LoopLag) -> None:
+def test_recent_max_lag_includes_a_stall_in_progress(loop: FakeLoop, lag: LoopLag) -> None:
     lag.start()
     loop.now += INTERVAL + 3.0
     assert lag.greatest == pytest.approx(3.0)
@@ -84,7 +84,7 @@ def test_stop_cancels_the_timer(loop: FakeLoop, lag: LoopLag) -> None:
     lag.stop()
 
 
-def test_greatest_lag_expires_after_one_to_two_windows(lag: LoopLag) -> None:
+def test_recent_max_lag_expires_after_one_to_two_windows(lag: LoopLag) -> None:
     """The histogram keeps every sample."""
     lag.record(0.5, RECENT)
     assert lag.greatest == 0.5

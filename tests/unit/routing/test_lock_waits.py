@@ -106,7 +106,7 @@ async def test_transaction_timed_out_behind_an_older_waiter_reports_that(harness
     await harness.lock(txn(9, 1), put(b"b"))
     older = asyncio.ensure_future(until_free(harness, Locks(writes=(b"a", b"b")), 60.0, OLD))
     await turns()
-    with pytest.raises(DeadlineExpired, match="older transactions waited"):
+    with pytest.raises(DeadlineExpired, match="older transactions were waiting"):
         await until_free(harness, Locks(writes=(b"a",)), 0.5, YOUNG)
     older.cancel()
 
@@ -430,7 +430,7 @@ async def test_reader_of_an_unlocked_key_ignores_an_expired_deadline(harness: Tw
 
 
 @simulated
-async def test_lowest_vote_is_the_prepare_index_of_the_first_conflicting_writer(
+async def test_lowest_prepare_index_is_that_of_the_first_conflicting_writer(
     harness: TwoPhaseHarness,
 ) -> None:
     wanted = Locks(reads=(b"a",), ranges=(Interval(b"k", b"l"),))
@@ -445,7 +445,7 @@ async def test_lowest_vote_is_the_prepare_index_of_the_first_conflicting_writer(
 
 @pytest.mark.parametrize(("rounds", "quiet"), [(0, False), (1, True)])
 @simulated
-async def test_until_quiet_waits_for_writers_a_bounded_number_of_rounds(
+async def test_until_unlocked_waits_for_writers_a_bounded_number_of_rounds(
     harness: TwoPhaseHarness, rounds: int, quiet: bool
 ) -> None:
     await harness.lock(OLD, put(b"k"))
@@ -460,7 +460,7 @@ async def test_until_quiet_waits_for_writers_a_bounded_number_of_rounds(
 
 
 @simulated
-async def test_until_quiet_returns_false_at_the_deadline(harness: TwoPhaseHarness) -> None:
+async def test_until_unlocked_returns_false_at_the_deadline(harness: TwoPhaseHarness) -> None:
     await harness.lock(OLD, put(b"k"))
     begun = harness.loop.time()
     assert not await harness.local.locks.until_quiet(

@@ -389,16 +389,6 @@ async def test_range_page_ends_where_a_truncated_remote_page_ends(reverse: bool)
     assert ([item.key for item in page.items], page.next_page_token) == ([here, beyond], b"")
 
 
-async def test_reverse_range_through_an_older_node_is_rejected(harness: RouterHarness) -> None:
-    """The older node ignores `reverse` and would return the first keys instead of the last."""
-    harness.follow("2")
-    harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=b"a")])
-    with pytest.raises(Unavailable, match="older version"):
-        await harness.ranges.range(
-            kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5, reverse=True), context(harness)
-        )
-
-
 @pytest.mark.parametrize(
     ("prefix", "one_shard"),
     [

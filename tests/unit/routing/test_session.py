@@ -86,7 +86,7 @@ def test_session_of_another_generation_is_rejected(replica: Replica, behind: int
     seen = position(revision=1)
     seen.history = replica.machine.history - behind
     with (
-        pytest.raises(SessionLost, match=r"no longer exists.*begin a new session")
+        pytest.raises(SessionLost, match=r"another cluster.*start a new session")
         if refused
         else nullcontext()
     ):
@@ -109,7 +109,7 @@ def test_concatenated_tokens_merge_to_the_maximum() -> None:
     assert session.position(session.decode(one + two), 0) == position(revision=3, n1=4, n2=1)
 
 
-def test_joined_tokens_list_each_shard_once() -> None:
+def test_merged_tokens_list_each_shard_once() -> None:
     """The token of a long session must not grow."""
     one = kv_pb2.SessionToken(
         positions=[position(revision=3, n1=2), position(shard=4, revision=1)]

@@ -46,7 +46,7 @@ async def test_queued_transactions_read_one_at_a_time(harness: TwoPhaseHarness) 
     second = read(harness, B)
     third = read(harness, C)
     assert await completed(second, third) == [False, False]
-    with pytest.raises(Conflict, match="stand in line"):
+    with pytest.raises(Conflict, match="are queued"):
         await read(harness, D, wait=False)
     assert [(shard, count) for shard, _, count, _ in harness.local.turns.lines()] == [(0, 2)]
     harness.local.turns.end(A)
@@ -126,7 +126,7 @@ async def test_read_is_rejected_if_the_estimated_wait_exceeds_its_budget(harness
     await asyncio.sleep(0.4)
     harness.local.turns.end(A)
     await turns()
-    with pytest.raises(Overloaded, match=r"2 transactions stand in line for key .* some 0\.8 s") as refused:
+    with pytest.raises(Overloaded, match=r"2 transactions are queued for key .* wait of 0\.8 s") as refused:
         await read(harness, D, within_ms=700)
     assert refused.value.retry_after_ms == pytest.approx(800, abs=5)
     patient = read(harness, D, within_ms=900)

@@ -148,7 +148,7 @@ def test_message_with_an_invalid_uid_is_rejected(uid: str) -> None:
     "kind", [failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse]
 )
 def test_new_incarnation_is_accepted_only_after_a_heartbeat(kind: Any) -> None:
-    """Until the boot ids are checked, the sender could be a stale copy that has forgotten a vote."""
+    """Without its boot ids, the sender could be a stale copy that has forgotten a vote."""
     receiver = make_headers()
     append = message_from_b(from_incarnation=3)
     with pytest.raises(Unavailable, match="has just started"):

@@ -143,7 +143,7 @@ def test_merged_page_without_a_limit_uses_the_default() -> None:
     assert (found, token) == (keys[:100], keys[99])
 
 
-def test_joined_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
+def test_merge_takes_each_result_from_its_slot_in_the_executed_branch() -> None:
     a = key_of(0)
     b = key_of(1)
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])

@@ -22,7 +22,7 @@ from kvnode.errors import (
 )
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
-from kvnode.routing.leader_client import ATTEMPT_MAX, LeaderClient
+from kvnode.routing.leader_client import ATTEMPT_TIMEOUT, LeaderClient
 from kvnode.routing.shard_map import ShardMap
 from tests.sim.loop import run
 
@@ -86,7 +86,7 @@ class Harness:
 def test_request_to_a_known_leader_is_sent_once() -> None:
     """The attempt's timeout is capped, which leaves time to try another leader."""
     harness = Harness(RESPONSE)
-    assert (harness.ask(9.0), harness.targets, harness.timeouts) == (RESPONSE, ["2"], [ATTEMPT_MAX])
+    assert (harness.ask(9.0), harness.targets, harness.timeouts) == (RESPONSE, ["2"], [ATTEMPT_TIMEOUT])
 
 
 def test_request_to_a_local_leader_calls_its_handler() -> None:
