@@ -1,9 +1,9 @@
-"""A small cluster in one process: the public services over real gRPC on loopback, and an honest in-memory store behind them.
+"""An in-process fake cluster that serves the public gRPC services on loopback from an in-memory store.
 
-What it keeps of the real thing: one log a shard, revisions that are log indexes, a leader a shard, replicas that may lag,
-eventual writes that wait for a place in the log and may be superseded, session tokens whose concatenation is their union,
-forwarding, writes that execute once, transactions, and the wire format of errors. What it leaves out: disks, elections, locks,
-and everything between nodes. Nodes can be stopped and started, refuse, stall, or lose answers on demand.
+The fake models one log and one leader for each shard, revisions as log indexes, lagging replicas, eventual
+writes that are pending and may be superseded, session tokens that merge by concatenation, forwarding,
+exactly-once writes, transactions, and the wire format of errors. It omits disks, elections, locks and the
+peer protocol. A test can stop and start nodes, and make them reject requests, stall or lose responses.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import grpc.aio
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc, message_pb2
 from kvcommon.hashing import KEY_HASH, anchor_key, shard_of
 from tests.support.fake_refusals import CONFLICT, NO_LEADER, NO_SPACE, OUTCOME_UNKNOWN, OVERLOADED, Refusal
-from tests.support.fake_transactions import ClientSessions, added, transact
+from tests.support.fake_transactions import ClientSessions, evaluate_increment, transact
 
 __all__ = [
     "CONFLICT",
@@ -39,18 +39,18 @@ __all__ = [
 
 @dataclass
 class Fault:
-    """What goes wrong with one RPC: `before` it is executed, and `after`."""
+    """A fault to inject into one RPC. If `before` is set, the node returns that error without executing."""
 
     before: Refusal | None = None
     lose_answer: bool = False
-    """Execute, then break off without a word."""
+    """If True, the node executes the request and then fails the RPC as if the connection had broken."""
     stall: asyncio.Event | None = None
-    """Wait for it before executing."""
+    """An event that the node waits for before it executes the request."""
 
 
 @dataclass
 class Record:
-    """A key's last write, as applied."""
+    """The last applied write of a key."""
 
     value: bytes | None
     revision: int
@@ -61,7 +61,7 @@ class Record:
 
 @dataclass
 class Eventual:
-    """An eventual write and what became of it."""
+    """An eventual write and its state."""
 
     operation_id: str
     origin: str
@@ -75,7 +75,7 @@ class Eventual:
 
 
 class Shard:
-    """One shard's log, and its table after each of its entries."""
+    """A shard's log, stored as a copy of the key-value table after each entry."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -85,11 +85,11 @@ class Shard:
 
     @property
     def last(self) -> int:
-        """Index of the last entry."""
+        """The index of the last entry."""
         return len(self.tables) - 1
 
     def append(self, key: bytes, value: bytes | None, strong: bool, effective: bool = True) -> int:
-        """A new entry; its index."""
+        """Append a write and return its index. If `effective` is False, the key stays unchanged."""
         table = dict(self.tables[-1])
         index = self.last + 1
         if effective:
@@ -104,7 +104,7 @@ class Shard:
 
 
 class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
-    """One node: a real gRPC server over the cluster's shared state."""
+    """A node of the fake cluster: a real gRPC server on top of the cluster's shared state."""
 
     def __init__(self, cluster: FakeCluster, name: str) -> None:
         self.cluster = cluster
@@ -112,11 +112,11 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         self.port = 0
         self.server: grpc.aio.Server | None = None
         self.lag: dict[int, int] = {}
-        """Shard -> index at which this replica's apply is held back."""
+        """Maps a shard to the index at which this replica stops applying entries."""
         self.faults: deque[Fault] = deque()
-        """One for each of the next RPCs."""
+        """The faults for the next RPCs, one each. Topology RPCs are exempt."""
         self.refusals: deque[tuple[Callable[[str, bytes], bool], Refusal]] = deque()
-        """For single operations: the first that matches (kind, key) is used up."""
+        """Errors for single operations. The first entry that matches (kind, key) is raised and removed."""
         self.calls: Counter[str] = Counter()
         self.batch_sizes: list[int] = []
         self.batches: list[kv_pb2.BatchRequest] = []
@@ -125,11 +125,11 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
 
     @property
     def address(self) -> str:
-        """Where it listens."""
+        """The address that the node listens on."""
         return f"127.0.0.1:{self.port}"
 
     async def start(self) -> None:
-        """Listen, on the same port as before."""
+        """Start the server. After a restart, it listens on the same port as before."""
         self.server = grpc.aio.server(
             options=(("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", 4 * 1024 * 1024))
         )
@@ -138,66 +138,56 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         await self.server.start()
 
     def register(self, server: grpc.aio.Server) -> None:
-        """What it serves."""
+        """Add the node's services to `server`."""
         kv_pb2_grpc.add_KVServicer_to_server(self, server)
         cluster_pb2_grpc.add_ClusterServicer_to_server(self, server)
 
     async def stop(self) -> None:
-        """Stop at once: calls under way break off."""
+        """Stop the server immediately, which aborts the RPCs in flight."""
         if self.server is not None:
             server = self.server
             self.server = None
             await server.stop(None)
 
     def applied(self, shard: int) -> int:
-        """This replica's applied index."""
+        """Return this replica's applied index for `shard`."""
         return min(self.lag.get(shard, 1 << 62), self.cluster.shards[shard].last)
 
     # The KV service.
 
     async def Put(self, request: kv_pb2.PutRequest, context: Any) -> kv_pb2.PutResponse:
-        """One write."""
         return await self._serve("Put", context, lambda: self.put(request))  # type: ignore[no-any-return]
 
     async def Get(self, request: kv_pb2.GetRequest, context: Any) -> kv_pb2.GetResponse:
-        """One read."""
         return await self._serve("Get", context, lambda: self.get(request))  # type: ignore[no-any-return]
 
     async def Delete(self, request: kv_pb2.DeleteRequest, context: Any) -> kv_pb2.DeleteResponse:
-        """One deletion."""
         return await self._serve("Delete", context, lambda: self.delete(request))  # type: ignore[no-any-return]
 
     async def Increment(self, request: kv_pb2.IncrementRequest, context: Any) -> kv_pb2.IncrementResponse:
-        """One addition."""
         return await self._serve("Increment", context, lambda: self.increment(request))  # type: ignore[no-any-return]
 
     async def Range(self, request: kv_pb2.RangeRequest, context: Any) -> kv_pb2.RangeResponse:
-        """One page."""
         return await self._serve("Range", context, lambda: self.range(request))  # type: ignore[no-any-return]
 
     async def Batch(self, request: kv_pb2.BatchRequest, context: Any) -> kv_pb2.BatchResponse:
-        """Many operations."""
         self.batch_sizes.append(len(request.operations))
         self.batches.append(request)
         return await self._serve("Batch", context, lambda: self.batch(request))  # type: ignore[no-any-return]
 
     async def Txn(self, request: kv_pb2.TxnRequest, context: Any) -> kv_pb2.TxnResponse:
-        """A transaction."""
         self.transactions.append(request)
         return await self._serve("Txn", context, lambda: self.txn(request))  # type: ignore[no-any-return]
 
     async def Operation(self, request: kv_pb2.OperationRequest, context: Any) -> kv_pb2.OperationResponse:
-        """A question about an eventual write."""
         return await self._serve("Operation", context, lambda: self.operation(request))  # type: ignore[no-any-return]
 
     async def Topology(
         self, request: cluster_pb2.TopologyRequest, context: Any
     ) -> cluster_pb2.TopologyResponse:
-        """The shard map."""
         return await self._serve("Topology", context, self.cluster.topology)  # type: ignore[no-any-return]
 
     async def Locate(self, request: cluster_pb2.LocateRequest, context: Any) -> cluster_pb2.LocateResponse:
-        """A key's place."""
         return await self._serve("Locate", context, lambda: self.cluster.locate(request.key))  # type: ignore[no-any-return]
 
     async def _serve(self, name: str, context: Any, execute: Callable[[], Any]) -> Any:
@@ -218,10 +208,10 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             await context.abort(grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         return response
 
-    # Operations, without the network.
+    # The operations, independent of gRPC.
 
     def put(self, request: kv_pb2.PutRequest) -> kv_pb2.PutResponse:
-        """Write; strong at the leader, eventual here."""
+        """Execute a strong put at the leader, or accept an eventual put on this node."""
         self._refuse("put", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, request.value)
@@ -238,7 +228,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return kv_pb2.PutResponse(revision=revision, served=self._strong(shard, request.session))
 
     def delete(self, request: kv_pb2.DeleteRequest) -> kv_pb2.DeleteResponse:
-        """Delete; as put."""
+        """Execute a strong delete at the leader, or accept an eventual delete on this node."""
         self._refuse("delete", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, None)
@@ -257,7 +247,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         )
 
     def increment(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
-        """Add; as put."""
+        """Execute a strong increment at the leader, or accept an eventual increment on this node."""
         self._refuse("increment", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, b"%d" % request.by)
@@ -271,20 +261,20 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
 
     def _increment_strong(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
-        response = added(self, request)
+        response = evaluate_increment(self, request)
         if not response.out_of_bounds:
             response.revision = shard.append(request.key, b"%d" % response.value, strong=True)
         response.served.CopyFrom(self._strong(shard.number, request.session))
         return response
 
     def get(self, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
-        """Read at the level that was asked for; a replica that is behind forwards."""
+        """Read at the requested consistency level. A replica that lags behind the session forwards."""
         self._refuse("get", request.key)
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
-        level = request.consistency or kv_pb2.CONSISTENCY_STRONG
-        node = self._reader(shard, level, request.session)
-        response = kv_pb2.GetResponse(served=node._served(shard.number, level, request.session, node))
-        overlay = node._tentative(request.key) if level != kv_pb2.CONSISTENCY_STRONG else None
+        consistency = request.consistency or kv_pb2.CONSISTENCY_STRONG
+        node = self._reader(shard, consistency, request.session)
+        response = kv_pb2.GetResponse(served=node._served(shard.number, consistency, request.session, node))
+        overlay = node._tentative(request.key) if consistency != kv_pb2.CONSISTENCY_STRONG else None
         if overlay is not None:
             response.found = overlay.value is not None
             response.value = overlay.value or b""
@@ -301,8 +291,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return response
 
     def range(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
-        """One page, over all shards; the token is the last key of the page before."""
-        level = request.consistency or kv_pb2.CONSISTENCY_STRONG
+        """Return one page of keys from all shards. The page token is the last key of the previous page."""
+        consistency = request.consistency or kv_pb2.CONSISTENCY_STRONG
         if request.limit > 1_000:
             raise Refusal(
                 grpc.StatusCode.INVALID_ARGUMENT,
@@ -313,8 +303,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         items: dict[bytes, kv_pb2.KeyValue] = {}
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         for shard in self.cluster.shards:
-            node = self._reader(shard, level, request.session)
-            response.served.append(node._served(shard.number, level, request.session, node))
+            node = self._reader(shard, consistency, request.session)
+            response.served.append(node._served(shard.number, consistency, request.session, node))
             for key, record in shard.tables[node.applied(shard.number)].items():
                 if record.value is not None:
                     items[key] = kv_pb2.KeyValue(
@@ -343,7 +333,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return response
 
     def batch(self, request: kv_pb2.BatchRequest) -> kv_pb2.BatchResponse:
-        """Each operation with its own outcome."""
+        """Execute the operations in order, and return a result or an error for each."""
         response = kv_pb2.BatchResponse()
         for operation in request.operations:
             kind = operation.WhichOneof("operation")
@@ -360,7 +350,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return response
 
     def operation(self, request: kv_pb2.OperationRequest) -> kv_pb2.OperationResponse:
-        """What became of an eventual write."""
+        """Return the state of an eventual write."""
         write = self.cluster.eventual.get(request.operation_id)
         if write is None:
             return kv_pb2.OperationResponse(state=kv_pb2.OPERATION_STATE_UNKNOWN)
@@ -376,21 +366,21 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         )
 
     def txn(self, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-        """A transaction, at its anchor's leader."""
+        """Execute a transaction at the leader of its anchor shard."""
         self._refuse("txn", anchor_key(request), request)
         return transact(self, request)
 
     def _once(self, request: Any, execute: Callable[[], Any]) -> Any:
-        """A strong write of one key, by its request id if it has one."""
+        """Execute a strong write of one key, deduplicated by its request id if it has one."""
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
         self._leader_of(shard.number)
         return shard.sessions.once(request.request, execute) if request.HasField("request") else execute()
 
     def _refuse(self, kind: str, key: bytes, write: Any = None) -> None:
         if write is not None:
-            named = write.HasField("request")
+            has_id = write.HasField("request")
             self.cluster.request_ids.append(
-                kv_pb2.RequestId.FromString(write.request.SerializeToString()) if named else None
+                kv_pb2.RequestId.FromString(write.request.SerializeToString()) if has_id else None
             )
         for entry in self.refusals:
             if entry[0](kind, key):
@@ -409,7 +399,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return self.cluster.nodes[leader]
 
     def _write(self, request: Any, value: bytes | None) -> tuple[int, bool, int]:
-        """A strong write; its shard, whether the key existed, its revision."""
+        """Apply a strong write. Return its shard, whether the key existed, and the new revision."""
         shard = self.cluster.shards[shard_of(request.key, len(self.cluster.shards))]
         self._leader_of(shard.number)
         record = shard.tables[-1].get(request.key)
@@ -429,16 +419,16 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return write
 
     def _tentative(self, key: bytes) -> Eventual | None:
-        """The latest eventual write of this node that waits for a place in the log."""
+        """Return this node's latest pending eventual write of `key`, if any."""
         waiting = [
             write for write in self.cluster.pending() if write.origin == self.name and write.key == key
         ]
         return waiting[-1] if waiting else None
 
-    def _reader(self, shard: Shard, level: int, session: bytes) -> FakeNode:
-        if level == kv_pb2.CONSISTENCY_STRONG:
+    def _reader(self, shard: Shard, consistency: int, session: bytes) -> FakeNode:
+        if consistency == kv_pb2.CONSISTENCY_STRONG:
             return self._leader_of(shard.number)
-        if level == kv_pb2.CONSISTENCY_SESSION:
+        if consistency == kv_pb2.CONSISTENCY_SESSION:
             indexes, operations = parse_token(session)
             for operation_id in operations:
                 write = self.cluster.eventual[operation_id]
@@ -457,7 +447,7 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return leader._served(shard, kv_pb2.CONSISTENCY_STRONG, session, leader)
 
     def _served(
-        self, shard: int, level: int, session: bytes, node: FakeNode, operation_id: str = ""
+        self, shard: int, consistency: int, session: bytes, node: FakeNode, operation_id: str = ""
     ) -> kv_pb2.Served:
         indexes, operations = parse_token(session)
         indexes[shard] = max(indexes.get(shard, 0), node.applied(shard))
@@ -466,17 +456,17 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return kv_pb2.Served(
             node=node.name,
             role=kv_pb2.ROLE_LEADER if self.cluster.leaders[shard] == node.name else kv_pb2.ROLE_FOLLOWER,
-            consistency=level,  # type: ignore[arg-type]
+            consistency=consistency,  # type: ignore[arg-type]
             shard=shard,
             revision=node.applied(shard),
             hlc=node.applied(shard) << 16,
-            staleness_ms=0 if level == kv_pb2.CONSISTENCY_STRONG else None,
+            staleness_ms=0 if consistency == kv_pb2.CONSISTENCY_STRONG else None,
             session=make_token(indexes, operations),
         )
 
 
 class FakeCluster:
-    """The nodes and what they agree on. `async with FakeCluster() as cluster: ... cluster.uri`."""
+    """The fake nodes and their shared state. Enter it with `async with`, then connect to its `uri`."""
 
     def __init__(self, nodes: int = 3, shards: int = 4, replication_factor: int | None = None) -> None:
         self.nodes = {
@@ -492,11 +482,11 @@ class FakeCluster:
         self.leaders: list[str | None] = [replicas[0] for replicas in self.replicas]
         self.eventual: dict[str, Eventual] = {}
         self.request_ids: list[kv_pb2.RequestId | None] = []
-        """Of every write that came to be executed or refused, all attempts; None: it had none."""
+        """The request id of every write attempt that was executed or rejected, or None if it had no id."""
         self.forwards = True
-        """Nodes forward to the leader; else they say NOT_LEADER."""
+        """If True, nodes forward requests to the leader. Otherwise they return NOT_LEADER."""
         self.holds_eventual = False
-        """Eventual writes wait for `settle`."""
+        """If True, eventual writes stay pending until the test calls `settle`."""
         self.epoch = 1
         self.states: dict[str, int] = {}
         self.key_hash = KEY_HASH
@@ -512,7 +502,7 @@ class FakeCluster:
 
     @property
     def hlc(self) -> int:
-        """About now, as `Served.hlc`."""
+        """The cluster's current hybrid logical clock, on the scale of `Served.hlc`."""
         return (1 + max(shard.last for shard in self.shards)) << 16
 
     @property
@@ -522,34 +512,36 @@ class FakeCluster:
 
     @property
     def uri(self) -> str:
-        """The URI for `kvclient.connect`. Its timeout only guards against a hang; a busy machine can exceed the default."""
+        """The URI for `kvclient.connect`. Its timeout is long, as a busy machine can exceed the default."""
         return f"kv://{self.endpoints}?timeout=30"
 
     def calls(self, name: str) -> int:
-        """How many RPCs of that name all nodes took."""
+        """Return the number of RPCs with this method name that all nodes together have received."""
         return sum(node.calls[name] for node in self.nodes.values())
 
     def shard_of(self, key: bytes | str) -> int:
-        """The key's shard."""
         return shard_of(key.encode() if isinstance(key, str) else key, len(self.shards))
 
     def leader_of(self, key: bytes | str) -> FakeNode:
-        """The node that leads the key's shard."""
+        """Return the node that leads the key's shard."""
         leader = self.leaders[self.shard_of(key)]
         assert leader is not None
         return self.nodes[leader]
 
     def elect(self, shard: int, leader: str | None) -> None:
-        """A new leader, or none."""
+        """Start a new term in `shard`, with `leader` as its leader. None leaves the shard leaderless."""
         self.leaders[shard] = leader
         self.shards[shard].term += 1
 
     def pending(self) -> list[Eventual]:
-        """Eventual writes without a place in the log."""
+        """Return the eventual writes that are not yet in a log."""
         return [write for write in self.eventual.values() if write.state == kv_pb2.OPERATION_STATE_PENDING]
 
     def settle(self) -> None:
-        """Sequence all eventual writes that wait: superseded where a strong write came that they had not seen."""
+        """Append all pending eventual writes to their logs.
+
+        A write is superseded if the key has a strong write that the accepting node had not applied.
+        """
         for write in self.pending():
             shard = self.shards[write.shard]
             record = shard.tables[-1].get(write.key)
@@ -559,7 +551,7 @@ class FakeCluster:
             write.state = kv_pb2.OPERATION_STATE_SUPERSEDED if newer else kv_pb2.OPERATION_STATE_APPLIED
 
     def topology(self) -> cluster_pb2.TopologyResponse:
-        """The shard map."""
+        """Return the cluster map."""
         response = cluster_pb2.TopologyResponse(
             epoch=self.epoch, cluster_id="fake", key_hash=self.key_hash, hlc=self.hlc
         )
@@ -574,7 +566,7 @@ class FakeCluster:
         return response
 
     def locate(self, key: bytes) -> cluster_pb2.LocateResponse:
-        """A key's place."""
+        """Return the key's shard and the addresses of its leader and replicas."""
         shard = self.shard_of(key)
         leader = self.leaders[shard]
         return cluster_pb2.LocateResponse(
@@ -596,7 +588,7 @@ def make_token(indexes: dict[int, int], operations: list[str]) -> bytes:
 
 
 def parse_token(token: bytes) -> tuple[dict[int, int], list[str]]:
-    """Read one token, or several joined: the highest index of each shard, and all operations."""
+    """Return the highest index of each shard and all operation ids in one or more concatenated tokens."""
     indexes: dict[int, int] = {}
     operations: list[str] = []
     for position in kv_pb2.SessionToken.FromString(token).positions:
@@ -607,7 +599,10 @@ def parse_token(token: bytes) -> tuple[dict[int, int], list[str]]:
 
 @contextmanager
 def running_cluster(**options: Any) -> Iterator[tuple[FakeCluster, Callable[[Any], Any]]]:
-    """A cluster on a loop in another thread, for tests of the client on threads; `do(coroutine)` runs something there."""
+    """Run a fake cluster on an event loop in another thread, for tests of the blocking client.
+
+    Yields the cluster and a function that runs a coroutine on that loop and returns its result.
+    """
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -626,9 +621,8 @@ def running_cluster(**options: Any) -> Iterator[tuple[FakeCluster, Callable[[Any
         loop.close()
 
 
-class Unadventurous(random.Random):
-    """Never explores, always pauses the same."""
+class ConstantRandom(random.Random):
+    """A constant random source, with which the client never explores other nodes and has fixed jitter."""
 
     def random(self) -> float:
-        """Always the same."""
         return 0.9

@@ -21,7 +21,7 @@ from tests.sim.loop import SimulatedLoop, run
 from tests.sim.network import LinkQuality, Network
 from tests.sim.sdk_client import simulated_sdk
 from tests.sim.wire import SimulatedChannel, SimulatedServer
-from tests.support.fake_cluster import FakeCluster, FakeNode, Unadventurous
+from tests.support.fake_cluster import ConstantRandom, FakeCluster, FakeNode
 
 Result = TypeVar("Result")
 
@@ -75,7 +75,7 @@ def on_fake_network(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[
             if "cluster" in parameters:
                 arguments["cluster"] = await stack.enter_async_context(FakeCluster())
             if "kv" in parameters:
-                client = AsyncClient(parse_uri(arguments["cluster"].uri), rng=Unadventurous())
+                client = AsyncClient(parse_uri(arguments["cluster"].uri), rng=ConstantRandom())
                 arguments["kv"] = await stack.enter_async_context(client)
             await test(**arguments)
 

@@ -1,4 +1,4 @@
-"""Errors as a node reports them, for the fake cluster."""
+"""Errors that the fake cluster returns, in the wire format of a real node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 @dataclass
 class Refusal(Exception):
-    """An error as a node reports it: status code, reason, metadata, retry delay."""
+    """An error response of a node, with its status code, reason, metadata and retry delay."""
 
     code: grpc.StatusCode
     reason: str
@@ -20,7 +20,7 @@ class Refusal(Exception):
     message: str = "as the test wanted"
 
     def trailing(self) -> tuple[tuple[str, bytes], ...]:
-        """The rich status in trailing metadata."""
+        """Return the trailing metadata that carries this error as a `google.rpc.Status`."""
         status = status_pb2.Status(code=self.code.value[0], message=self.message)
         status.details.add().Pack(
             error_details_pb2.ErrorInfo(reason=self.reason, domain="kvnode", metadata=self.metadata)

@@ -1,7 +1,8 @@
-"""The fake cluster's transactions, and its memory of requests that execute once.
+"""Transactions and request deduplication for the fake cluster.
 
-What it keeps of the real thing: one state for all reads of a transaction, one branch, the anchor's shard as the one that
-remembers, and the rules of "Exactly once" in docs/protocols/two_phase_commit.md. What it leaves out: locks and their waits.
+As in the real server, all reads of a transaction see one state, exactly one branch runs, and the anchor shard
+records the result by the rules of "Exactly once" in docs/protocols/two_phase_commit.md. The fake omits locks
+and lock waits.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ if TYPE_CHECKING:
 
 
 class ClientSessions:
-    """What one shard remembers of the writes that it executed."""
+    """One shard's recorded results of writes, by request id."""
 
     def __init__(self) -> None:
         self.results: dict[bytes, dict[int, Any]] = {}
-        """Session -> sequence -> answer, or the refusal that was decided."""
+        """Maps a session and a sequence number to the response, or to the COMPARE_FAILED error."""
         self.forgotten: dict[bytes, int] = {}
-        """Session -> sequence up to which nothing is remembered."""
+        """Maps a session to the sequence number up to which its results have been discarded."""
         self.horizon = 0
-        """A session that is not known, and did not start above it, may have been forgotten."""
+        """An unknown session that started at or before this HLC timestamp is treated as expired."""
 
     def forget_all(self, horizon: int) -> None:
-        """All sessions were idle for too long."""
+        """Expire all sessions, as if they had been idle for too long."""
         self.results = {}
         self.forgotten = {}
         self.horizon = horizon
 
     def once(self, request: kv_pb2.RequestId, execute: Callable[[], Any]) -> Any:
-        """Execute, or answer as the first time."""
+        """Call `execute` for a new request id, or return the recorded result for a retry."""
         results = self.results.get(request.session)
         if results is None:
             if request.started <= self.horizon:
@@ -64,12 +65,12 @@ class ClientSessions:
 
 
 def expired(clock: int) -> Refusal:
-    """SESSION_EXPIRED."""
+    """Return a SESSION_EXPIRED error that reports `clock`."""
     return Refusal(grpc.StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED", {"clock": str(clock)})
 
 
 def transact(node: FakeNode, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-    """Run a transaction where its anchor lives."""
+    """Execute a transaction at the leader of its anchor shard."""
     cluster = node.cluster
     anchor = cluster.shards[shard_of(anchor_key(request), len(cluster.shards))]
     leader = node._leader_of(anchor.number)
@@ -78,43 +79,47 @@ def transact(node: FakeNode, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
     def execute() -> kv_pb2.TxnResponse:
         succeeded = all(_holds(compare, _record(node, compare.key)) for compare in request.compare)
         sums = [
-            added(node, operation.increment) for operation in request.then if operation.HasField("increment")
+            evaluate_increment(node, operation.increment)
+            for operation in request.then
+            if operation.HasField("increment")
         ]
-        succeeded = succeeded and not any(one.out_of_bounds for one in sums)
+        succeeded = succeeded and not any(item.out_of_bounds for item in sums)
         response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id="t1")
         touched = {anchor.number: None}
         writes = []
         for operation in request.then if succeeded else request.otherwise:
             kind = operation.WhichOneof("operation")
-            one = getattr(operation, kind or "")
+            item = getattr(operation, kind or "")
             result = response.results.add()
-            record = None if kind == "range" else _record(node, one.key)
+            record = None if kind == "range" else _record(node, item.key)
             if kind == "range":
-                result.range.CopyFrom(node.range(one))
+                result.range.CopyFrom(node.range(item))
             elif kind == "get":
                 result.get.found = record is not None
                 if record is not None:
                     result.get.value = record.value or b""
                     result.get.revision = record.revision
             elif kind == "increment":
-                result.increment.CopyFrom(added(node, one))
+                result.increment.CopyFrom(evaluate_increment(node, item))
                 if not result.increment.out_of_bounds:
-                    writes.append((one.key, b"%d" % result.increment.value, result.increment))
+                    writes.append((item.key, b"%d" % result.increment.value, result.increment))
             else:
                 getattr(result, kind or "").SetInParent()
-                writes.append((one.key, one.value if kind == "put" else None, getattr(result, kind or "")))
+                writes.append((item.key, item.value if kind == "put" else None, getattr(result, kind or "")))
                 if kind == "delete":
                     result.delete.found = record is not None
             if kind != "range":
-                touched[shard_of(one.key, len(cluster.shards))] = None
+                touched[shard_of(item.key, len(cluster.shards))] = None
         for key, value, result in writes:
             result.revision = cluster.shards[shard_of(key, len(cluster.shards))].append(
                 key, value, strong=True
             )
         token = request.session
         for number in touched:
-            holder = cluster.nodes[cluster.leaders[number] or node.name]
-            response.served.append(holder._served(number, kv_pb2.CONSISTENCY_STRONG, token, holder))
+            shard_leader = cluster.nodes[cluster.leaders[number] or node.name]
+            response.served.append(
+                shard_leader._served(number, kv_pb2.CONSISTENCY_STRONG, token, shard_leader)
+            )
             token = response.served[-1].session
         return response
 
@@ -123,8 +128,8 @@ def transact(node: FakeNode, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
     return anchor.sessions.once(request.request, execute)  # type: ignore[no-any-return]
 
 
-def added(node: FakeNode, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
-    """What an increment answers, before it is written."""
+def evaluate_increment(node: FakeNode, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
+    """Return the response to an increment without applying it."""
     record = _record(node, request.key)
     value = record.value or b"" if record is not None else b"0"
     if not value.removeprefix(b"-").isdigit():

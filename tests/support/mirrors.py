@@ -24,7 +24,7 @@ ACCESSORS: tuple[Callable[[Any], object], ...] = (
 
 
 def assert_every_accessor_raises(mirror: Any, error: type[Exception], match: str) -> None:
-    """Fail if the mirror shows anything."""
+    """Assert that every way of reading the mirror raises `error`, and that its staleness is infinite."""
     for accessor in ACCESSORS:
         with pytest.raises(error, match=match):
             accessor(mirror)

@@ -1,4 +1,4 @@
-"""Cancelling at any await leaves the client, and everybody else, as they were."""
+"""Tests that cancelling an operation at any await affects neither the client nor other operations."""
 
 from __future__ import annotations
 
@@ -13,15 +13,14 @@ from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
 from tests.support.values import bytes_of
 
-pytestmark = pytest.mark.usefixtures("carried_by")
+pytestmark = pytest.mark.usefixtures("each_transport")
 
 STEPS = range(24)
-"""Loop steps after which victims that share batches are cancelled."""
+"""The numbers of loop iterations after which batched operations are cancelled."""
 
 
-async def idle(kv: kvclient.AsyncClient) -> None:
-    """Wait until no call is under way; then every slot must be free, no queue hold anything, and no
-    write be outstanding."""
+async def wait_until_idle(kv: kvclient.AsyncClient) -> None:
+    """Wait until no RPC is in flight, then assert that no slot, queue entry or request id has leaked."""
     while kv._context.executor.pool.background._tasks:
         await asyncio.gather(*kv._context.executor.pool.background._tasks, return_exceptions=True)
         await asyncio.sleep(0)
@@ -58,7 +57,10 @@ OPERATIONS: list[Callable[[Any], Coroutine[Any, Any, object]]] = [
 async def test_cancel_after_any_number_of_steps_leaves_the_client_usable(
     cluster: FakeCluster, operation: Callable[[Any], Coroutine[Any, Any, object]]
 ) -> None:
-    """One victim, cancelled a step later each time until it ends first, on a connected client and on a new one."""
+    """The operation is cancelled one step later each time until it finishes first.
+
+    The test covers both a connected client and a new one.
+    """
     for is_connected in (True, False):
         steps = 0
         is_done = False
@@ -71,7 +73,7 @@ async def test_cancel_after_any_number_of_steps_leaves_the_client_usable(
             victim.cancel()
             await asyncio.gather(victim, return_exceptions=True)
             await kv.put("after", str(steps))
-            await idle(kv)
+            await wait_until_idle(kv)
             if not is_connected:
                 await kv.close()
                 kv = kvclient.connect(cluster.uri)
@@ -80,8 +82,8 @@ async def test_cancel_after_any_number_of_steps_leaves_the_client_usable(
         assert steps > 3
 
 
-async def test_cancel_one_of_many_that_coalesce_takes_nobody_along() -> None:
-    """Among operations that share batches, every third is cancelled at a different moment: the others get their answers."""
+async def test_cancelling_a_batched_operation_does_not_affect_the_others() -> None:
+    """Every third operation is cancelled, one loop iteration later in each round."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         for steps in STEPS:
             tasks = [asyncio.ensure_future(kv.put(f"k{number}", str(steps))) for number in range(30)]
@@ -94,12 +96,11 @@ async def test_cancel_one_of_many_that_coalesce_takes_nobody_along() -> None:
                 assert isinstance(result, kvclient.PutResult) or (
                     number % 3 == 0 and isinstance(result, asyncio.CancelledError)
                 )
-            await idle(kv)
+            await wait_until_idle(kv)
         assert cluster.calls("Batch") > 0
 
 
-async def test_cancel_while_queued_is_never_sent() -> None:
-    """What is cancelled before it left does not happen."""
+async def test_operation_cancelled_while_queued_is_never_sent() -> None:
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         node = cluster.nodes["n1"]
         event = asyncio.Event()
@@ -118,10 +119,9 @@ async def test_cancel_while_queued_is_never_sent() -> None:
         assert await kv.get("other") is not None
 
 
-async def test_cancel_while_pausing_before_a_retry_ends_at_once(
+async def test_cancellation_interrupts_the_retry_backoff(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The pause between attempts is an await like any other."""
     for shard in cluster.shards:
         cluster.elect(shard.number, None)
     victim = asyncio.ensure_future(kv.put("k", "v"))
@@ -130,18 +130,17 @@ async def test_cancel_while_pausing_before_a_retry_ends_at_once(
     victim.cancel()
     with pytest.raises(asyncio.CancelledError):
         await victim
-    await idle(kv)
+    await wait_until_idle(kv)
     assert NO_LEADER.retry_after_ms == 1
 
 
 @on_fake_network
-async def test_timeout_around_an_operation_is_a_cancellation_like_any_other(
+async def test_asyncio_timeout_raises_timeout_error_and_cancels_the_rpc(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """`asyncio.timeout` works as with any library: TimeoutError, and the call on the wire is cancelled."""
     cluster.leader_of("k").faults.append(Fault(stall=asyncio.Event()))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.02):
             await kv.put("k", "v")
     await kv.put("k", "w")
-    await idle(kv)
+    await wait_until_idle(kv)

@@ -1,4 +1,4 @@
-"""The operations, over real gRPC against the fake cluster."""
+"""Tests the asyncio client's operations over real gRPC against the fake cluster."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.support.fake_cluster import FakeCluster, running_cluster
 LONE_SURROGATE = "\ud800"
 
 
-async def test_put_and_get_strong_text_and_bytes_round_trip(
+async def test_strong_put_and_get_round_trip_text_and_bytes(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Text is UTF-8; the answer says revision, version, and that the leader served."""
+    """Text is encoded as UTF-8. The result reports the revisions, the version and the serving leader."""
     first = await kv.put("schlüssel", "wert")
     second = await kv.put("schlüssel".encode(), b"\x00\xff")
     value = await kv.get("schlüssel")
@@ -32,16 +32,19 @@ async def test_put_and_get_strong_text_and_bytes_round_trip(
     assert value.served.staleness == 0.0
 
 
-async def test_get_missing_key_is_none_and_get_result_says_who_served(kv: kvclient.AsyncClient) -> None:
-    """No value is None; what was served is there nevertheless."""
+async def test_get_of_missing_key_returns_none_and_get_result_names_the_serving_node(
+    kv: kvclient.AsyncClient,
+) -> None:
     assert await kv.get("nothing") is None
     result = await kv.get_result("nothing")
     assert result.value is None
     assert result.served.node
 
 
-async def test_operations_go_straight_to_the_leader(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """With the map, no strong operation needs forwarding: each leader took exactly the calls of its keys."""
+async def test_strong_operations_go_directly_to_the_leader(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
+    """Forwarding is off, so a request to another node would be rejected and cost an extra RPC."""
     cluster.forwards = False
     for number in range(12):
         await kv.put(f"key-{number}", "v")
@@ -50,8 +53,10 @@ async def test_operations_go_straight_to_the_leader(cluster: FakeCluster, kv: kv
     assert cluster.calls("Get") == 12
 
 
-async def test_compare_and_set_wrong_revision_fails_with_the_actual_one(kv: kvclient.AsyncClient) -> None:
-    """0 means absent; a mismatch changes nothing and tells the revision."""
+async def test_compare_and_set_with_wrong_revision_reports_the_actual_revision(
+    kv: kvclient.AsyncClient,
+) -> None:
+    """Revision 0 means that the key must not exist."""
     created = await kv.compare_and_set("k", "1", 0)
     with pytest.raises(errors.CompareFailed) as caught:
         await kv.compare_and_set("k", "2", 0)
@@ -64,8 +69,9 @@ async def test_compare_and_set_wrong_revision_fails_with_the_actual_one(kv: kvcl
     assert value.text == "3"
 
 
-async def test_delete_says_whether_the_key_existed_and_compares(kv: kvclient.AsyncClient) -> None:
-    """Deleting an absent key succeeds; `if_revision` protects."""
+async def test_delete_reports_whether_the_key_existed_and_checks_if_revision(
+    kv: kvclient.AsyncClient,
+) -> None:
     written = await kv.put("k", "v")
     with pytest.raises(errors.CompareFailed):
         await kv.delete("k", if_revision=written.revision + 1)
@@ -74,10 +80,10 @@ async def test_delete_says_whether_the_key_existed_and_compares(kv: kvclient.Asy
     assert await kv.get("k") is None
 
 
-async def test_range_more_than_a_page_is_fetched_lazily_in_order(
+async def test_range_fetches_pages_lazily_and_in_order(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Pages come as the iteration needs them; bounds, limit, keys_only and count agree."""
+    """The test also covers bounds, `limit`, `keys_only` and `count`."""
     batch = kv.batch()
     for number in range(1_200):
         batch.put(f"p/{number:04}", str(number))
@@ -97,8 +103,7 @@ async def test_range_more_than_a_page_is_fetched_lazily_in_order(
     assert await kv.count() == 1_201
 
 
-async def test_range_page_token_continues_where_the_page_ended(kv: kvclient.AsyncClient) -> None:
-    """One page at a time, for callers that page themselves."""
+async def test_range_page_token_resumes_after_the_previous_page(kv: kvclient.AsyncClient) -> None:
     for name in "abc":
         await kv.put(name, name)
     page = await kv.range_page(limit=2)
@@ -108,10 +113,10 @@ async def test_range_page_token_continues_where_the_page_ended(kv: kvclient.Asyn
     assert {served.shard for served in page.served} == {0, 1, 2, 3}
 
 
-async def test_batch_each_operation_has_its_own_outcome_in_order(
+async def test_batch_returns_a_result_or_error_for_each_operation_in_order(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Values and exceptions stand where their operations stood; a node's operations leave in one call."""
+    """The operations for one node share one RPC, and a batch can run only once."""
     await kv.put("a", "1")
     batch = kv.batch().get("a").put("b", "2").get("none").put("a", "3", if_revision=99).delete("none")
     assert len(batch) == 5
@@ -133,27 +138,26 @@ async def test_batch_each_operation_has_its_own_outcome_in_order(
     assert await kv.batch().run() == []
 
 
-async def test_eventual_write_superseded_is_told_by_its_operation_id(
+async def test_write_status_reports_a_superseded_eventual_write(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """An eventual write waits, a strong one comes first, and the eventual one's fate can be asked for."""
+    """A strong write of the same key commits while the eventual write is pending."""
     cluster.holds_eventual = True
     lost = await kv.put("k", "eventual", consistency="eventual", acks=2)
     assert (lost.revision, lost.acks, bool(lost.operation_id)) == (0, 2, True)
     assert (await kv.write_status(lost.operation_id)).state is WriteState.PENDING
     strong = await kv.put("k", "strong")
     cluster.settle()
-    fate = await kv.write_status(lost.operation_id)
-    assert fate.state is WriteState.SUPERSEDED
-    assert fate.reason is SupersededReason.STRONG_WRITE
-    assert (fate.superseded_by, fate.key) == (strong.revision, b"k")
+    status = await kv.write_status(lost.operation_id)
+    assert status.state is WriteState.SUPERSEDED
+    assert status.reason is SupersededReason.STRONG_WRITE
+    assert (status.superseded_by, status.key) == (strong.revision, b"k")
     assert (await kv.write_status("n9.1")).state is WriteState.UNKNOWN
 
 
-async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
+async def test_eventual_read_returns_a_pending_write_as_tentative(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A replica shows its waiting write, and says that it is tentative."""
     cluster.holds_eventual = True
     node = next(iter(cluster.nodes.values()))
     for other in cluster.nodes.values():
@@ -164,10 +168,9 @@ async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
     assert any(value is not None and value.tentative for value in tentative)
 
 
-async def test_bounded_read_needs_a_staleness_and_a_staleness_makes_it_bounded(
+async def test_max_staleness_implies_bounded_consistency_and_is_required_for_it(
     kv: kvclient.AsyncClient,
 ) -> None:
-    """`max_staleness` alone is enough."""
     await kv.put("k", "v")
     value = await kv.get("k", max_staleness=1.5)
     assert value is not None
@@ -180,7 +183,10 @@ async def test_bounded_read_needs_a_staleness_and_a_staleness_makes_it_bounded(
 async def test_session_reads_its_writes_from_a_lagging_replica(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """All other replicas lag: plain eventual reads miss the write, the session's never do; a handed-over token goes on."""
+    """All followers lag, so eventual reads miss the write but session reads do not.
+
+    A second session that is created from the token also sees the write.
+    """
     leader = cluster.leader_of("k")
     for node in cluster.nodes.values():
         if node is not leader:
@@ -202,12 +208,13 @@ async def test_session_reads_its_writes_from_a_lagging_replica(
     assert [item.text async for item in session.range(prefix="k")] == ["w"]
 
 
-async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """Where a key lives, by address."""
-    place = await kv.locate("k")
-    assert place.shard == cluster.shard_of("k")
-    assert place.leader == cluster.leader_of("k").address
-    assert len(place.replicas) == 3
+async def test_locate_returns_shard_leader_and_replicas(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
+    location = await kv.locate("k")
+    assert location.shard == cluster.shard_of("k")
+    assert location.leader == cluster.leader_of("k").address
+    assert len(location.replicas) == 3
 
 
 @pytest.mark.slow
@@ -228,9 +235,9 @@ async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: 
         ("put", ("k", "v"), {"timeout": 0}, "timeout"),
         ("get", ("k",), {"consistency": "strong", "max_staleness": 1}, "max_staleness"),
         ("range_page", (), {"limit": 1_001}, "limit"),
-        ("operation", ("",), {}, "operation_id"),
-        ("operation", (7,), {}, "operation_id"),
-        ("operation", (LONE_SURROGATE,), {}, "operation_id"),
+        ("write_status", ("",), {}, "operation_id"),
+        ("write_status", (7,), {}, "operation_id"),
+        ("write_status", (LONE_SURROGATE,), {}, "operation_id"),
         ("get", (None,), {}, "key"),
         ("get", (LONE_SURROGATE,), {}, "key"),
         ("put", ("k", LONE_SURROGATE), {}, "value"),
@@ -265,7 +272,7 @@ async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: 
         ),
     ],
 )
-async def test_operations_wrong_argument_names_the_field_and_sends_nothing(
+async def test_invalid_argument_names_the_field_and_sends_nothing(
     cluster: FakeCluster,
     kv: kvclient.AsyncClient,
     name: str,
@@ -273,7 +280,6 @@ async def test_operations_wrong_argument_names_the_field_and_sends_nothing(
     options: dict[str, object],
     field: str,
 ) -> None:
-    """Mistakes are found before anything leaves."""
     before = sum(sum(node.calls.values()) for node in cluster.nodes.values())
     with pytest.raises(errors.InvalidArgument) as caught:
         await getattr(kv, name)(*arguments, **options)
@@ -282,8 +288,8 @@ async def test_operations_wrong_argument_names_the_field_and_sends_nothing(
     assert sum(sum(node.calls.values()) for node in cluster.nodes.values()) == before
 
 
-async def test_range_wrong_argument_shows_at_the_call_not_at_the_first_item(kv: kvclient.AsyncClient) -> None:
-    """An iterator that nobody iterates over must not hide a mistake."""
+async def test_range_validates_arguments_before_iteration(kv: kvclient.AsyncClient) -> None:
+    """An iterator that is never consumed must not hide an invalid argument."""
     with pytest.raises(errors.InvalidArgument):
         kv.range(prefix=7)  # type: ignore[arg-type]
     for limit in (-1, "1", True):
@@ -295,8 +301,8 @@ async def test_range_wrong_argument_shows_at_the_call_not_at_the_first_item(kv: 
         kv.range(consistency="session")
 
 
-async def test_compare_and_set_no_revision_writes_nothing(kv: kvclient.AsyncClient) -> None:
-    """None is no way to write unconditionally; the error says what 0 means."""
+async def test_compare_and_set_rejects_none_as_revision(kv: kvclient.AsyncClient) -> None:
+    """None must not cause an unconditional write. The error explains what revision 0 means."""
     await kv.put("k", "mine")
     with pytest.raises(
         errors.InvalidArgument, match=r"revision: None .* 0 means that the key must not exist"
@@ -307,29 +313,28 @@ async def test_compare_and_set_no_revision_writes_nothing(kv: kvclient.AsyncClie
     assert value.text == "mine"
 
 
-async def test_session_level_without_a_session_points_to_sessions(kv: kvclient.AsyncClient) -> None:
-    """Without a token the level would promise nothing: client and batch refuse it, a session takes it."""
-    for asked in ("session", Consistency.SESSION):
+async def test_session_consistency_requires_a_session(kv: kvclient.AsyncClient) -> None:
+    """Without a session token, this consistency level would guarantee nothing."""
+    for consistency in ("session", Consistency.SESSION):
         with pytest.raises(errors.InvalidArgument, match=r"kv\.session\(\)"):
-            await kv.get("k", consistency=asked)
+            await kv.get("k", consistency=consistency)
         with pytest.raises(errors.InvalidArgument):
-            kv.batch().get("k", consistency=asked)
-        assert await kv.session().get("k", consistency=asked) is None
-        assert await kv.session().batch().get("k", consistency=asked).run() == [None]
+            kv.batch().get("k", consistency=consistency)
+        assert await kv.session().get("k", consistency=consistency) is None
+        assert await kv.session().batch().get("k", consistency=consistency).run() == [None]
 
 
-async def test_session_wrong_token_is_an_invalid_argument(kv: kvclient.AsyncClient) -> None:
-    """A token is the bytes that another session gave."""
+async def test_session_rejects_a_token_that_is_not_bytes(kv: kvclient.AsyncClient) -> None:
     for token in ("abc", None, 7):
         with pytest.raises(errors.InvalidArgument) as caught:
             kv.session(token)  # type: ignore[arg-type]
         assert caught.value.field == "token"
 
 
-def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(
+def test_client_rejects_a_second_event_loop_without_leaking_coroutines(
     recwarn: pytest.WarningsRecorder,
 ) -> None:
-    """Operations, sessions, batches and opening on another loop are refused; closing works once the first loop is gone."""
+    """Only `close` works on another loop, and only after the first loop has been closed."""
 
     def use_twice(uri: str) -> None:
         kv = kvclient.connect(uri)
@@ -350,24 +355,22 @@ def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(
     with running_cluster(nodes=1) as (single, _):
         use_twice(single.uri)
         gc.collect()
-    # (That the first loop left a connection behind is true, and asyncio may say so.)
+    # The first loop does leave a connection open, so asyncio may emit a ResourceWarning.
     assert not [
         str(warning.message) for warning in recwarn if not issubclass(warning.category, ResourceWarning)
     ]
 
 
-async def test_client_closed_on_another_loop_while_its_own_runs_stays_usable(
+async def test_close_from_another_loop_is_rejected_while_the_first_loop_runs(
     kv: kvclient.AsyncClient,
 ) -> None:
-    """Closing from elsewhere is refused, and changes nothing."""
     await kv.put("k", "v")
     with pytest.raises(errors.InvalidArgument):
         await asyncio.to_thread(lambda: asyncio.run(kv.close()))
     assert await kv.get("k") is not None
 
 
-async def test_client_without_open_connects_with_its_first_operation(cluster: FakeCluster) -> None:
-    """`connect` sends nothing; the first operation learns the map, once for all that come together."""
+async def test_unopened_client_fetches_the_cluster_map_with_its_first_operation(cluster: FakeCluster) -> None:
     client = kvclient.connect(cluster.uri)
     assert cluster.calls("Topology") == 0
     await client.put("k", "v")
@@ -378,8 +381,8 @@ async def test_client_without_open_connects_with_its_first_operation(cluster: Fa
     assert caught.value.definite
 
 
-async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> None:
-    """A wrong address shows when the client is opened, not after its time-out. Who gives a time-out waits for the cluster."""
+async def test_open_fails_fast_and_names_every_unreachable_address() -> None:
+    """`open` does not wait for the client's timeout. It waits for the cluster only with `wait_timeout`."""
     async with FakeCluster(nodes=2) as cluster:
         uri = f"kv://{cluster.endpoints}"
     with pytest.raises(errors.Unavailable) as caught:
@@ -397,18 +400,17 @@ async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> No
         await kv.close()
 
 
-async def test_open_first_address_swallows_everything_the_second_is_asked_soon(cluster: FakeCluster) -> None:
-    """A host that hangs takes connections and never answers: it costs a moment, not its time-out."""
+async def test_open_skips_an_unresponsive_first_address(cluster: FakeCluster) -> None:
+    """The first host accepts connections but never responds, which must not cost the whole timeout."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"kv://127.0.0.1:{silent.getsockname()[1]},{cluster.endpoints}?timeout=60"
         async with kvclient.connect(uri) as kv:
             await kv.put("k", "v")
 
 
-async def test_client_that_nobody_closed_is_collected_with_a_warning(
-    cluster: FakeCluster, carried_by: None
+async def test_unclosed_client_warns_and_closes_its_connections_when_collected(
+    cluster: FakeCluster, each_transport: None
 ) -> None:
-    """One client a request, never closed: its connections go with it."""
     kv = kvclient.connect(cluster.uri)
     await kv.put("k", "v")
     channels = [connection.channel for connection in kv._context.executor.pool.connections.values()]

@@ -1,4 +1,4 @@
-"""Concurrent operations leave together."""
+"""Tests that the client combines concurrent operations into batch RPCs."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.support.fake_cluster import FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
 
 
-async def one_node_busy(
+async def occupy_rpc_slots(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> tuple[asyncio.Event, list[asyncio.Task[object]]]:
-    """Both slots of the only node taken by reads that stall until the event."""
+    """Fill both RPC slots of the only node with reads that stall until the returned event is set."""
     node = cluster.nodes["n1"]
     event = asyncio.Event()
     node.faults.extend(Fault(stall=event) for _ in range(2))
@@ -26,10 +26,10 @@ async def one_node_busy(
     return event, tasks
 
 
-async def test_concurrent_operations_busy_node_leave_in_one_batch() -> None:
-    """While two calls are under way everything else waits, reads and writes alike, then leaves in one call, in order."""
+async def test_operations_queued_for_a_busy_node_are_sent_as_one_batch() -> None:
+    """Reads and writes queue while two RPCs are in flight, and keep their order in the batch."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        event, busy = await one_node_busy(cluster, kv)
+        event, busy = await occupy_rpc_slots(cluster, kv)
         writes = [asyncio.create_task(kv.put(f"k{number}", str(number))) for number in range(20)]
         reads = [asyncio.create_task(kv.get(f"k{number}")) for number in range(20)]
         for _ in range(5):
@@ -43,8 +43,7 @@ async def test_concurrent_operations_busy_node_leave_in_one_batch() -> None:
         assert (cluster.calls("Put"), cluster.calls("Get")) == (0, 2)
 
 
-async def test_single_caller_is_never_held_back() -> None:
-    """One after the other: every operation is a call of its own."""
+async def test_sequential_operations_are_not_batched() -> None:
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         for _ in range(5):
             await kv.get("k")
@@ -52,44 +51,43 @@ async def test_single_caller_is_never_held_back() -> None:
 
 
 @on_fake_network
-async def test_queued_operation_with_a_short_deadline_is_definite_and_never_sent() -> None:
-    """What never left is certain not to have happened, and its deadline is its own, not the batch's."""
+async def test_operation_that_times_out_in_the_queue_is_definite_and_never_sent() -> None:
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        event, busy = await one_node_busy(cluster, kv)
-        hurried = asyncio.create_task(kv.put("k", "v", timeout=0.01))
-        patient = asyncio.create_task(kv.put("p", "v"))
+        event, busy = await occupy_rpc_slots(cluster, kv)
+        short_deadline = asyncio.create_task(kv.put("k", "v", timeout=0.01))
+        long_deadline = asyncio.create_task(kv.put("p", "v"))
         with pytest.raises(errors.DeadlineExceeded) as caught:
-            await hurried
+            await short_deadline
         assert caught.value.definite
         event.set()
-        await patient
+        await long_deadline
         await asyncio.gather(*busy)
         assert await kv.get("k") is None
 
 
 @on_fake_network
-async def test_sent_operation_with_a_short_deadline_does_not_shorten_the_others() -> None:
-    """One member of a batch gives up after sending: for it the outcome is unknown, the others get their answers."""
+async def test_short_deadline_does_not_affect_other_operations_in_the_batch() -> None:
+    """One write times out after it was sent, so its outcome is unknown. The other write succeeds."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        event, busy = await one_node_busy(cluster, kv)
+        event, busy = await occupy_rpc_slots(cluster, kv)
         held = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(4))
-        hurried = asyncio.create_task(kv.put("h", "v", timeout=0.15))
-        patient = asyncio.create_task(kv.put("p", "v"))
+        short_deadline = asyncio.create_task(kv.put("h", "v", timeout=0.15))
+        long_deadline = asyncio.create_task(kv.put("p", "v"))
         for _ in range(5):
             await asyncio.sleep(0)
         event.set()
         with pytest.raises(errors.OutcomeUnknown):
-            await hurried
+            await short_deadline
         held.set()
-        assert (await patient).revision > 0
+        assert (await long_deadline).revision > 0
         await asyncio.gather(*busy)
 
 
-async def test_large_values_do_not_share_a_batch_beyond_its_bound() -> None:
-    """Ten values of 1 MiB wait: they leave in several calls, none above 4 MiB, which the server would refuse."""
+async def test_large_values_are_split_into_batches_within_the_size_limit() -> None:
+    """Six queued values of 1 MiB need several RPCs, because the server rejects requests over 4 MiB."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        event, busy = await one_node_busy(cluster, kv)
+        event, busy = await occupy_rpc_slots(cluster, kv)
         value = b"v" * VALUE_SIZE_BYTES_MAX
         writes = [asyncio.create_task(kv.put(f"k{number}", value)) for number in range(6)]
         for _ in range(5):
@@ -101,8 +99,8 @@ async def test_large_values_do_not_share_a_batch_beyond_its_bound() -> None:
         assert all(found is not None and found.value == value for found in values)
 
 
-async def test_batch_of_more_than_the_limit_leaves_in_several_calls() -> None:
-    """The builder takes any number; calls grow with the window, up to the protocol's 1,024."""
+async def test_batch_over_the_operation_limit_is_split_into_several_rpcs() -> None:
+    """The RPCs grow with the adaptive concurrency limit, up to the protocol's 1,024 operations."""
     async with (
         FakeCluster(nodes=1) as cluster,
         kvclient.connect(f"kv://{cluster.endpoints}?timeout=600") as kv,

@@ -1,4 +1,4 @@
-"""The examples in docs/sdk.md run as they stand."""
+"""Runs the examples in docs/sdk.md and checks that the page lists every exception."""
 
 from __future__ import annotations
 
@@ -18,16 +18,13 @@ EXAMPLES = examples("sdk.md")
 @pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=str)
 def test_sdk_page_example_runs(example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It raises nothing."""
     monkeypatch.chdir(tmp_path)
     with running_cluster() as (cluster, _):
         example.run(cluster.uri)
 
 
-def test_sdk_page_tracing_example_writes_what_tools_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """With everything sampled: a file of OTLP JSON lines, in which each operation of the application has its stages."""
+def test_tracing_example_writes_otlp_json_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With every trace sampled, each operation in the file has its stages as child spans."""
     monkeypatch.chdir(tmp_path)
     (example,) = [example for example in EXAMPLES if "JsonLinesExporter" in example.code]
     code = example.code.replace("ParentBasedTraceIdRatio(0.01)", "ParentBasedTraceIdRatio(1.0)")
@@ -35,36 +32,35 @@ def test_sdk_page_tracing_example_writes_what_tools_read(
         example._replace(code=code.replace("range(200)", "range(10)")).run(cluster.uri)
     (path,) = tmp_path.iterdir()
     resources = [
-        one
+        resource
         for line in path.read_text(encoding="utf-8").splitlines()
-        for one in json.loads(line)["resourceSpans"]
+        for resource in json.loads(line)["resourceSpans"]
     ]
     assert {"key": "service.name", "value": {"stringValue": "shop"}} in resources[0]["resource"]["attributes"]
-    spans = [span for one in resources for scope in one["scopeSpans"] for span in scope["spans"]]
-    below: dict[str, list[str]] = {span["spanId"]: [] for span in spans if span["name"] == "Put"}
-    assert len(below) == 10
+    spans = [span for resource in resources for scope in resource["scopeSpans"] for span in scope["spans"]]
+    children: dict[str, list[str]] = {span["spanId"]: [] for span in spans if span["name"] == "Put"}
+    assert len(children) == 10
     for span in spans:
         if "parentSpanId" in span:
-            below[span["parentSpanId"]].append(span["name"])
-    assert all(sorted(names) == ["client.call", "client.queue"] for names in below.values())
+            children[span["parentSpanId"]].append(span["name"])
+    assert all(sorted(names) == ["client.call", "client.queue"] for names in children.values())
 
 
 def test_sdk_page_has_examples() -> None:
-    """The pattern above finds them."""
+    """The example tests would pass vacuously if no examples were extracted."""
     assert len(EXAMPLES) >= 10
 
 
-def _below(kind: type[errors.KvError]) -> Iterator[str]:
+def _subclass_names(kind: type[errors.KvError]) -> Iterator[str]:
     for child in kind.__subclasses__():
         if child.__module__ == errors.__name__:
             yield child.__name__
-            yield from _below(child)
+            yield from _subclass_names(child)
 
 
-def test_sdk_page_every_exception_is_in_its_table() -> None:
-    """What can be raised can be looked up."""
+def test_sdk_page_lists_every_exception() -> None:
     page = EXAMPLES[0].page
     table = "".join(
         line for line in page.read_text(encoding="utf-8").splitlines(keepends=True) if line.startswith("| `")
     )
-    assert [name for name in _below(errors.KvError) if f"`{name}`" not in table] == []
+    assert [name for name in _subclass_names(errors.KvError) if f"`{name}`" not in table] == []

@@ -1,4 +1,4 @@
-"""Strong writes take effect once, however often they are sent, and say so when nobody can know."""
+"""Tests that a retried strong write takes effect once, and that unknown outcomes are reported as such."""
 
 from __future__ import annotations
 
@@ -47,30 +47,30 @@ WRITES: dict[str, Write] = {
 every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
 
 
-def everywhere(cluster: FakeCluster, refusal: Refusal, times: int = 1_000) -> None:
-    """All nodes refuse writes."""
+def reject_writes(cluster: FakeCluster, refusal: Refusal, times: int = 1_000) -> None:
+    """Make every node reject its next `times` writes with `refusal`."""
     for node in cluster.nodes.values():
         node.refusals.extend(
             (lambda kind, key: kind in ("put", "delete", "txn"), refusal) for _ in range(times)
         )
 
 
-def attempts_at(cluster: FakeCluster) -> int:
-    """How many calls that can carry a write arrived."""
+def write_rpc_count(cluster: FakeCluster) -> int:
+    """Return how many Put, Delete, Batch and Txn RPCs the cluster has received."""
     return sum(cluster.calls(name) for name in ("Put", "Delete", "Batch", "Txn"))
 
 
 async def version_of(kv: kvclient.AsyncClient, key: str = "k") -> int:
-    """How often a key was written since it exists."""
+    """Return how often the key has been written since it was created, or 0 if it does not exist."""
     value = await kv.get(key)
     return value.version if value is not None else 0
 
 
 @every_write
-async def test_write_answer_lost_is_sent_again_and_happens_once(
+async def test_write_with_lost_response_is_retried_and_applied_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write
 ) -> None:
-    """The first attempt took effect: the retry, under the same id, gets its answer. A compare-and-set gets its success back."""
+    """The retry has the same request id and gets the first attempt's result, even for a compare-and-set."""
     cluster.leader_of("k").faults.append(Fault(lose_answer=True))
     await write(kv)
     first, second = cluster.request_ids
@@ -81,17 +81,17 @@ async def test_write_answer_lost_is_sent_again_and_happens_once(
     assert await version_of(kv) == 1
 
 
-async def test_delete_answer_lost_still_says_that_the_key_existed(
+async def test_retried_delete_reports_that_the_key_existed(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The answer is the first one, not what a second deletion would find."""
+    """The retry returns the recorded result, not what a second delete would find."""
     await kv.put("k", "v")
     cluster.leader_of("k").faults.append(Fault(lose_answer=True))
     assert (await kv.delete("k")).found is True
 
 
-async def test_write_coalesced_carries_its_own_id() -> None:
-    """Each member of a batch that coalescing made has a number of its own; reads and eventual writes have none."""
+async def test_each_batched_write_has_its_own_request_id() -> None:
+    """Eventual writes have no request id."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         node = cluster.nodes["n1"]
         event = asyncio.Event()
@@ -106,17 +106,26 @@ async def test_write_coalesced_carries_its_own_id() -> None:
         event.set()
         await asyncio.gather(*busy, *writes, eventual)
         assert node.batch_sizes == [6]
-        assert [one and one.sequence for one in cluster.request_ids] == [1, 2, 3, 4, 5, None]
-        assert {one.acknowledged for one in cluster.request_ids if one is not None} == {0}
+        assert [request_id and request_id.sequence for request_id in cluster.request_ids] == [
+            1,
+            2,
+            3,
+            4,
+            5,
+            None,
+        ]
+        assert {request_id.acknowledged for request_id in cluster.request_ids if request_id is not None} == {
+            0
+        }
         await kv.put("k", "v")
         assert cluster.request_ids[-1] is not None
         assert cluster.request_ids[-1].acknowledged == 5
 
 
-async def test_write_one_after_the_other_acknowledges_all_before(
+async def test_sequential_write_acknowledges_all_earlier_writes(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The servers keep next to nothing of a client without concurrency, failed or cancelled writes included."""
+    """Failed and cancelled writes are acknowledged too, so the servers can discard their results."""
     await kv.put("k", "1")
     with pytest.raises(errors.CompareFailed):
         await kv.compare_and_set("k", "2", 99)
@@ -136,10 +145,10 @@ async def test_write_one_after_the_other_acknowledges_all_before(
 
 
 @on_fake_network
-async def test_write_leader_frozen_takes_a_share_of_the_time_and_happens_once(
+async def test_write_to_stalled_leader_is_retried_on_another_node_and_applied_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The frozen leader does not eat the whole time: another node carries the write on; what thaws later changes nothing."""
+    """The first attempt gets only part of the timeout, and has no effect when the leader resumes."""
     event = asyncio.Event()
     frozen = cluster.leader_of("k")
     frozen.faults.append(Fault(stall=event))
@@ -150,10 +159,9 @@ async def test_write_leader_frozen_takes_a_share_of_the_time_and_happens_once(
     assert await version_of(kv) == 2
 
 
-async def test_write_node_stops_under_it_succeeds_with_the_next_leader(
+async def test_write_in_flight_when_the_leader_stops_succeeds_on_the_next_leader(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A real connection really breaks while the write is under way."""
     leader = cluster.leader_of("k")
     leader.faults.append(Fault(stall=asyncio.Event()))
     write = asyncio.create_task(kv.put("k", "v"))
@@ -167,34 +175,33 @@ async def test_write_node_stops_under_it_succeeds_with_the_next_leader(
 
 @every_write
 @pytest.mark.parametrize(
-    "doubt", [Fault(lose_answer=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "said"]
+    "doubt", [Fault(lose_answer=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "reported"]
 )
 @pytest.mark.parametrize(
     "refusal", [NO_LEADER, OVERLOADED, NO_SPACE, CONFLICT], ids=lambda refusal: refusal.reason
 )
-async def test_write_in_doubt_then_definite_error_is_outcome_unknown(
+async def test_definite_error_after_attempt_in_doubt_is_outcome_unknown(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write, doubt: Fault, refusal: Refusal
 ) -> None:
-    """What a later attempt says of itself is not true of the first, which may still take effect."""
-    later = replace(
-        refusal, retry_after_ms=60_000
-    )  # A retry would not end in time, so the second attempt is the last.
+    """The error applies only to the second attempt. The first attempt may still take effect."""
+    # The retry delay exceeds the timeout, so the second attempt is the last.
+    later = replace(refusal, retry_after_ms=60_000)
     for node in cluster.nodes.values():
-        node.refusals.append((lambda kind, key: attempts_at(cluster) > 1, later))
+        node.refusals.append((lambda kind, key: write_rpc_count(cluster) > 1, later))
     cluster.leader_of("k").faults.append(doubt)
     with pytest.raises(errors.OutcomeUnknown) as caught:
         await write(kv)
     assert caught.value.definite is False
     assert caught.value.cause is not None
     assert caught.value.cause.reason == refusal.reason
-    assert (caught.value.attempts, attempts_at(cluster)) == (2, 2)
+    assert (caught.value.attempts, write_rpc_count(cluster)) == (2, 2)
 
 
 @every_write
-async def test_write_in_doubt_then_refused_for_a_while_goes_on_and_succeeds(
+async def test_write_in_doubt_is_retried_through_rejections_until_it_succeeds(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write
 ) -> None:
-    """Nor do refusals, conflicts included, end it: it is tried until it gets its answer."""
+    """Even a conflict does not stop the retries, because the client must learn the outcome."""
     leader = cluster.leader_of("k")
     leader.faults.append(Fault(before=OUTCOME_UNKNOWN))
     for node in cluster.nodes.values():
@@ -204,10 +211,10 @@ async def test_write_in_doubt_then_refused_for_a_while_goes_on_and_succeeds(
     assert await version_of(kv) == 1
 
 
-async def test_write_in_doubt_then_compare_failed_is_definite(
+async def test_compare_failed_after_attempt_in_doubt_is_definite(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The first attempt's comparison failed and was recorded: the retry gets the same, and it is no doubt any more."""
+    """The server records a failed comparison under the request id, so the error applies to all attempts."""
     await kv.put("k", "v")
     cluster.leader_of("k").faults.append(Fault(lose_answer=True))
     with pytest.raises(errors.CompareFailed) as caught:
@@ -220,21 +227,21 @@ async def test_write_in_doubt_then_compare_failed_is_definite(
     assert caught.value.attempts == 2
 
 
-async def test_write_in_doubt_then_invalid_argument_stays_unknown(
+async def test_invalid_argument_after_attempt_in_doubt_is_outcome_unknown(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """What is invalid may depend on the state: a transaction's reads may be too large only because it took effect."""
+    """Validity can depend on state: a transaction's reads may be too large only because it was applied."""
     invalid = Refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", {"field": "key"})
     cluster.leader_of("k").faults.append(Fault(before=OUTCOME_UNKNOWN))
-    everywhere(cluster, invalid)
+    reject_writes(cluster, invalid)
     with pytest.raises(errors.OutcomeUnknown):
         await kv.put("k", "v")
 
 
-async def test_eventual_write_answer_lost_is_outcome_unknown_and_not_repeated(
+async def test_eventual_write_with_lost_response_is_outcome_unknown_and_not_retried(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Without an id a second try could be a second write."""
+    """An eventual write has no request id, so a retry could apply it twice."""
     for node in cluster.nodes.values():
         node.faults.append(Fault(lose_answer=True))
     with pytest.raises(errors.OutcomeUnknown) as caught:
@@ -246,10 +253,10 @@ async def test_eventual_write_answer_lost_is_outcome_unknown_and_not_repeated(
 
 
 @every_write
-async def test_session_expired_is_renewed_with_the_clock_and_tried_again_at_once(
+async def test_expired_session_is_renewed_and_the_write_retried_immediately(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write
 ) -> None:
-    """The servers forgot the client: it takes a new name, above their horizon, and nobody notices."""
+    """The client starts a new session with a start time after the servers' expiry threshold."""
     horizon = 77 << 40
     for shard in cluster.shards:
         shard.sessions.forget_all(horizon)
@@ -262,24 +269,22 @@ async def test_session_expired_is_renewed_with_the_clock_and_tried_again_at_once
     assert second.started > horizon
     assert await version_of(kv) == 1
     leader = cluster.leader_of("k")
-    assert sum(leader.calls[name] for name in ("Put", "Txn")) == 2  # The node was the right one.
+    assert sum(leader.calls[name] for name in ("Put", "Txn")) == 2  # The retry goes to the same node.
 
 
-async def test_session_expired_many_at_once_draw_one_new_session(
+async def test_concurrent_writes_share_one_new_session_after_expiry(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """All that were under way go on under the same new name."""
     for shard in cluster.shards:
         shard.sessions.forget_all(77 << 40)
     await asyncio.gather(*(kv.put(f"k{number}", "v") for number in range(30)))
-    assert len({one.session for one in cluster.request_ids if one is not None}) == 2
+    assert len({request_id.session for request_id in cluster.request_ids if request_id is not None}) == 2
 
 
-async def test_session_expired_again_and_again_is_told(
+async def test_repeated_session_expiry_raises_a_definite_error(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Three renewals, then the error, which is definite."""
-    everywhere(cluster, expired(5))
+    reject_writes(cluster, expired(5))
     with pytest.raises(errors.RequestIdExpired) as caught:
         await kv.put("k", "v")
     assert caught.value.definite
@@ -288,28 +293,30 @@ async def test_session_expired_again_and_again_is_told(
 
 
 @every_write
-async def test_session_expired_after_an_attempt_in_doubt_is_outcome_unknown(
+async def test_session_expiry_after_attempt_in_doubt_is_outcome_unknown(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write
 ) -> None:
-    """The first attempt took effect and was forgotten: under another name it would be written twice."""
+    """The first attempt may have been applied, so a retry in a new session could apply the write twice."""
     cluster.leader_of("k").faults.append(Fault(before=OUTCOME_UNKNOWN))
-    everywhere(cluster, expired(5))
+    reject_writes(cluster, expired(5))
     with pytest.raises(errors.OutcomeUnknown) as caught:
         await write(kv)
     assert isinstance(caught.value.cause, errors.RequestIdExpired)
-    assert len({one.session for one in cluster.request_ids if one is not None}) == 1
+    assert len({request_id.session for request_id in cluster.request_ids if request_id is not None}) == 1
 
 
 @pytest.mark.parametrize("clock", ["", "-1", "nonsense", str(1 << 64), "9" * 5_000])
-def test_session_expired_clock_that_is_none_is_not_used(clock: str) -> None:
-    """Only a 64-bit number is a clock."""
+def test_session_expired_error_ignores_an_invalid_clock(clock: str) -> None:
+    """Only an unsigned 64-bit integer is a valid clock."""
     assert errors.RequestIdExpired("x", metadata={"clock": clock}).clock == 0
     assert errors.RequestIdExpired("x").clock == 0
     assert errors.RequestIdExpired("x", metadata={"clock": str((1 << 64) - 1)}).clock == (1 << 64) - 1
 
 
-async def test_write_answers_and_maps_teach_the_clock(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """A write starts at what answers said, the map's and others': between the first and the latest, by the time since."""
+async def test_request_id_start_time_follows_the_cluster_clock(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
+    """The client estimates the clock from the cluster map, from responses and from SESSION_EXPIRED errors."""
     first = cluster.hlc
     for _ in range(50):
         await kv.put("a", "v")

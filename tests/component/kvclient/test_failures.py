@@ -1,4 +1,4 @@
-"""Redirects, retries, and outcomes that nobody can know."""
+"""Tests redirects, retries and unknown outcomes when nodes fail."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ from kvclient import errors
 from tests.support.fake_cluster import NO_LEADER, OVERLOADED, FakeCluster, Fault, Refusal
 from tests.support.fake_network import on_fake_network
 
-pytestmark = pytest.mark.usefixtures("carried_by")
+pytestmark = pytest.mark.usefixtures("each_transport")
 
 
-async def noticed(kv: kvclient.AsyncClient, node: str) -> None:
-    """Wait until the client's end of the connection to a stopped node is down too: before that, a write may get lost in it."""
+async def wait_until_disconnected(kv: kvclient.AsyncClient, node: str) -> None:
+    """Wait until the client has noticed that its connection to a stopped node is down.
+
+    Before that, a write could be lost on the connection and have an unknown outcome.
+    """
     while kv._context.executor.pool.connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
         await asyncio.sleep(0.001)
 
 
-async def test_put_after_an_election_follows_the_answer_to_the_new_leader(
+async def test_client_learns_the_new_leader_from_a_forwarded_response(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The old leader forwards once; the answer tells who leads, and the next write goes there."""
     old = cluster.leader_of("k")
     new = next(node for node in cluster.nodes.values() if node is not old)
     cluster.elect(cluster.shard_of("k"), new.name)
@@ -33,8 +35,9 @@ async def test_put_after_an_election_follows_the_answer_to_the_new_leader(
     assert (old.calls["Put"], new.calls["Put"]) == (1, 1)
 
 
-async def test_put_not_leader_is_redirected_at_once(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """A node that cannot forward names the leader; the write goes there without waiting, and happens once."""
+async def test_not_leader_error_redirects_the_put_to_the_leader(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     cluster.forwards = False
     old = cluster.leader_of("k")
     new = next(node for node in cluster.nodes.values() if node is not old)
@@ -47,10 +50,9 @@ async def test_put_not_leader_is_redirected_at_once(cluster: FakeCluster, kv: kv
 @pytest.mark.parametrize(
     "refusal", [NO_LEADER, OVERLOADED, Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")]
 )
-async def test_put_definite_refusal_is_retried_until_it_succeeds(
+async def test_put_is_retried_after_a_definite_transient_error(
     cluster: FakeCluster, kv: kvclient.AsyncClient, refusal: Refusal
 ) -> None:
-    """Nothing happened, and a retry may help: the caller does not notice."""
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: kind == "put", refusal))
     result = await kv.put("k", "v")
@@ -60,10 +62,9 @@ async def test_put_definite_refusal_is_retried_until_it_succeeds(
     assert cluster.calls("Put") > 1
 
 
-async def test_get_answer_lost_is_read_again_elsewhere(
+async def test_get_with_lost_response_is_retried_on_another_node(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Reads change nothing, so a broken connection costs the caller only time."""
     await kv.put("k", "v")
     leader = cluster.leader_of("k")
     leader.faults.append(Fault(lose_answer=True))
@@ -74,10 +75,9 @@ async def test_get_answer_lost_is_read_again_elsewhere(
 
 
 @on_fake_network
-async def test_put_deadline_passes_in_flight_is_outcome_unknown(
+async def test_put_that_times_out_in_flight_is_outcome_unknown(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A write that was sent and not answered in time may have happened."""
     event = asyncio.Event()
     for node in cluster.nodes.values():
         node.faults.extend(Fault(stall=event) for _ in range(4))
@@ -88,10 +88,9 @@ async def test_put_deadline_passes_in_flight_is_outcome_unknown(
 
 
 @on_fake_network
-async def test_get_deadline_passes_is_deadline_exceeded(
+async def test_get_that_times_out_is_a_definite_deadline_exceeded(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A read that is late is only late."""
     event = asyncio.Event()
     for node in cluster.nodes.values():
         node.faults.extend(Fault(stall=event) for _ in range(3))
@@ -102,10 +101,9 @@ async def test_get_deadline_passes_is_deadline_exceeded(
 
 
 @on_fake_network
-async def test_get_stalled_node_is_left_after_a_share_of_the_time(
+async def test_get_from_a_stalled_node_is_retried_on_another_before_the_deadline(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A node that hangs does not eat the whole deadline of a read: another one answers."""
     await kv.put("k", "v")
     event = asyncio.Event()
     cluster.leader_of("k").faults.append(Fault(stall=event))
@@ -113,15 +111,15 @@ async def test_get_stalled_node_is_left_after_a_share_of_the_time(
     event.set()
 
 
-async def test_put_leader_down_is_retried_and_succeeds_with_the_next_leader(
+async def test_put_while_the_leader_is_down_succeeds_on_the_next_leader(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """A refused connection is definite: nothing left. The write waits for the new leader and happens once."""
+    """A refused connection is a definite failure, so the client retries and the write is applied once."""
     await kv.put("k", "1")
     shard = cluster.shard_of("k")
     old = cluster.leader_of("k")
     await old.stop()
-    await noticed(kv, old.address)
+    await wait_until_disconnected(kv, old.address)
     write = asyncio.create_task(kv.put("k", "2"))
     others = [node for node in cluster.nodes.values() if node is not old]
     while not any(node.calls["Put"] for node in others) and not write.done():
@@ -135,15 +133,13 @@ async def test_put_leader_down_is_retried_and_succeeds_with_the_next_leader(
 
 
 @on_fake_network
-async def test_client_restarted_node_is_used_again(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """While the leader is down another node forwards; soon after it is back, operations go straight to it again."""
+async def test_client_uses_a_restarted_node_again(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     await kv.put("k", "1")
     leader = cluster.leader_of("k")
     await leader.stop()
-    await noticed(kv, leader.address)
-    with pytest.raises(
-        errors.Unavailable
-    ) as caught:  # Without a leader, or a connection: as the last node says.
+    await wait_until_disconnected(kv, leader.address)
+    # The error is NO_LEADER or a connection failure, depending on which node was tried last.
+    with pytest.raises(errors.Unavailable) as caught:
         await kv.put("k", "2", timeout=0.5)
     assert caught.value.definite
     assert caught.value.attempts > 1
@@ -155,10 +151,9 @@ async def test_client_restarted_node_is_used_again(cluster: FakeCluster, kv: kvc
         assert asyncio.get_running_loop().time() < deadline
 
 
-async def test_batch_partial_refusal_retries_only_what_was_refused(
+async def test_batch_retries_only_the_rejected_operations(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """One operation of a batch is refused: it alone is tried again."""
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: key == b"k3", NO_LEADER))
     batch = kv.batch()
@@ -169,8 +164,8 @@ async def test_batch_partial_refusal_retries_only_what_was_refused(
     assert [item.version async for item in kv.range(prefix="k")] == [1] * 6
 
 
-async def test_batch_answer_lost_only_eventual_writes_are_unknown(cluster: FakeCluster) -> None:
-    """A lost answer to a batch means different things for its members: reads and strong writes are repeated."""
+async def test_lost_batch_response_leaves_only_eventual_writes_unknown(cluster: FakeCluster) -> None:
+    """The client retries the reads and the strong writes of the batch."""
     async with FakeCluster(nodes=1) as single, kvclient.connect(single.uri) as kv:
         node = single.nodes["n1"]
         node.faults.append(Fault(lose_answer=True))
@@ -185,10 +180,10 @@ async def test_batch_answer_lost_only_eventual_writes_are_unknown(cluster: FakeC
         assert value.version == 1
 
 
-async def test_close_with_operations_under_way_fails_them_and_does_not_hang(
+async def test_close_fails_operations_in_flight_and_in_the_queue(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Closing ends what waits: definite before it was sent, unknown for a write after; never a cancellation."""
+    """Sent writes raise OutcomeUnknown and queued writes raise ClientClosed. None is cancelled."""
     leader = cluster.leader_of("k")
     leader.faults.extend(Fault(stall=asyncio.Event()) for _ in range(2))
     tasks = [asyncio.create_task(kv.put("k", str(number))) for number in range(4)]
@@ -200,10 +195,9 @@ async def test_close_with_operations_under_way_fails_them_and_does_not_hang(
     assert kinds == [errors.OutcomeUnknown] * 2 + [errors.ClientClosed] * 2
 
 
-async def test_refresh_after_a_failure_is_one_and_nobody_waits_for_it(
+async def test_concurrent_failures_share_a_cluster_map_refresh(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Many operations fail at once: one node is asked for its map, once; a map that never comes holds nobody up."""
     before = cluster.calls("Topology")
     for node in cluster.nodes.values():
         node.refusals.extend((lambda kind, key: True, NO_LEADER) for _ in range(10))

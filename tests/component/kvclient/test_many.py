@@ -1,4 +1,4 @@
-"""Many keys in one call: written, read and deleted; JSON; ranges backwards."""
+"""Tests the bulk operations, JSON values and reverse ranges."""
 
 from __future__ import annotations
 
@@ -16,27 +16,29 @@ COUNT = 2 * BATCH_OPERATIONS_MAX + 5
 
 
 def pairs(count: int = COUNT) -> Iterator[tuple[str, str]]:
-    """Keys in order, with their numbers."""
+    """Return `count` key-value pairs in key order. Each value is the pair's index."""
     return ((f"k{number:04}", str(number)) for number in range(count))
 
 
-async def later(count: int) -> AsyncIterator[tuple[str, str]]:
-    """The same, as an async iterable."""
+async def async_pairs(count: int) -> AsyncIterator[tuple[str, str]]:
+    """Yield `pairs(count)` asynchronously."""
     for pair in pairs(count):
         yield pair
 
 
-async def test_put_many_writes_a_mapping_an_iterable_and_an_async_iterable(cluster: FakeCluster) -> None:
-    """However many there are; it says how many."""
+async def test_put_many_accepts_mappings_iterables_and_async_iterables(cluster: FakeCluster) -> None:
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         assert await kv.put_many({"a": "1", b"b": b"2"}) == 2
         assert await kv.put_many(pairs()) == COUNT == await kv.count(prefix="k")
-        assert await kv.put_many(later(3), consistency="eventual") == 3
+        assert await kv.put_many(async_pairs(3), consistency="eventual") == 3
         assert await kv.put_many([]) == 0
 
 
-async def test_put_many_an_item_fails_the_error_says_where_to_go_on(cluster: FakeCluster) -> None:
-    """The first in the order of the items; no later batch is taken, and all before it are written."""
+async def test_put_many_error_reports_the_position_to_resume_from(cluster: FakeCluster) -> None:
+    """The position is that of the first failed item.
+
+    All earlier items are written, and no further batch is read from the source.
+    """
     taken: list[str] = []
 
     def source() -> Iterator[tuple[str, str]]:
@@ -60,10 +62,10 @@ async def test_put_many_an_item_fails_the_error_says_where_to_go_on(cluster: Fak
         assert await kv.count() == COUNT
 
 
-async def test_put_many_wrong_item_or_broken_source_all_before_it_is_written(cluster: FakeCluster) -> None:
-    """A wrong item has its position; what the source raises comes as it is."""
+async def test_put_many_writes_all_items_before_an_invalid_item_or_source_error(cluster: FakeCluster) -> None:
+    """An invalid item is reported with its position. An exception from the source propagates unchanged."""
 
-    def breaks_off() -> Iterator[tuple[str, str]]:
+    def failing_source() -> Iterator[tuple[str, str]]:
         yield from pairs(3)
         raise ZeroDivisionError
 
@@ -74,14 +76,13 @@ async def test_put_many_wrong_item_or_broken_source_all_before_it_is_written(clu
             assert caught.value.position == 2
         assert [item.key async for item in kv.range(prefix="w")] == [b"w1", b"w2"]
         with pytest.raises(ZeroDivisionError):
-            await kv.put_many(breaks_off())
+            await kv.put_many(failing_source())
         assert await kv.count(prefix="k") == 3
         with pytest.raises(errors.InvalidArgument, match=r"items: expected .*, got int"):
             await kv.put_many(7)  # type: ignore[arg-type]
 
 
-async def test_put_many_nobody_there_nothing_is_written() -> None:
-    """An error of the whole batch has a position, too."""
+async def test_put_many_reports_position_zero_when_the_cluster_is_unreachable() -> None:
     async with FakeCluster(nodes=1) as cluster:
         endpoints = cluster.endpoints
     kv = kvclient.connect(f"kv://{endpoints}?timeout=0.2")
@@ -91,8 +92,8 @@ async def test_put_many_nobody_there_nothing_is_written() -> None:
     await kv.close()
 
 
-async def test_get_many_has_every_key_as_it_was_given(cluster: FakeCluster) -> None:
-    """Also those that do not exist; the first error is raised."""
+async def test_get_many_returns_every_key_as_it_was_given(cluster: FakeCluster) -> None:
+    """Missing keys map to None, and a failed read raises its error."""
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put_many({"a": "1", "b": "2"})
         found = await kv.get_many(["a", b"b", "none", "a"])
@@ -110,8 +111,9 @@ async def test_get_many_has_every_key_as_it_was_given(cluster: FakeCluster) -> N
             await kv.get_many(["a", "b"])
 
 
-async def test_get_default_and_exists_tell_an_absent_key(cluster: FakeCluster) -> None:
-    """An empty value is there."""
+async def test_get_default_and_exists_distinguish_missing_keys_from_empty_values(
+    cluster: FakeCluster,
+) -> None:
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put("empty", "")
         assert (await kv.exists("empty"), await kv.exists("none")) == (True, False)
@@ -121,8 +123,8 @@ async def test_get_default_and_exists_tell_an_absent_key(cluster: FakeCluster) -
         assert value.value == b""
 
 
-async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: FakeCluster) -> None:
-    """More than a page of keys; every key there is only if that is said."""
+async def test_delete_prefix_deletes_matching_keys_and_returns_their_count(cluster: FakeCluster) -> None:
+    """The keys fill more than one page. An empty prefix requires `all_keys=True`."""
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         await kv.put_many([*pairs(1_005), ("other", "1")])
         assert await kv.delete_prefix("k") == 1_005
@@ -139,8 +141,8 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
         assert await kv.delete_prefix("", all_keys=True) == 1
 
 
-async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: FakeCluster) -> None:
-    """In single writes, batches and many at once; null is a document as well."""
+async def test_json_values_round_trip_and_decoding_errors_name_the_key(cluster: FakeCluster) -> None:
+    """The test covers single writes, batches and bulk operations. JSON null is a valid document."""
     documents = {"one": {"name": "Zoë", "tags": [1, None]}, "null": None, "text": "x"}
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put("one", json=documents["one"])
@@ -168,8 +170,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
                 await kv.put("k", **arguments)
 
 
-async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: FakeCluster) -> None:
-    """From the last key to the first."""
+async def test_reverse_range_spans_pages_and_respects_its_limit(cluster: FakeCluster) -> None:
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         await kv.put_many(pairs(1_100))
         keys = [item.key async for item in kv.range(prefix="k", reverse=True, keys_only=True)]
@@ -179,8 +180,8 @@ async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: Fake
             kv.range(reverse=1)  # type: ignore[arg-type]
 
 
-def test_blocking_client_has_all_of_it() -> None:
-    """The same operations, with plain iterables."""
+def test_blocking_client_supports_bulk_operations() -> None:
+    """The blocking client accepts only synchronous iterables."""
     with (
         running_cluster() as (cluster, _),
         kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60") as kv,
@@ -191,4 +192,4 @@ def test_blocking_client_has_all_of_it() -> None:
         assert [item.text for item in kv.range(limit=2, reverse=True)] == [str(COUNT - 1), str(COUNT - 2)]
         assert kv.delete_prefix("k") == COUNT
         with pytest.raises(errors.InvalidArgument, match="items"):
-            kv.put_many(later(1))  # type: ignore[arg-type]
+            kv.put_many(async_pairs(1))  # type: ignore[arg-type]

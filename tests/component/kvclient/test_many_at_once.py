@@ -1,4 +1,4 @@
-"""More operations at once than a cluster can take."""
+"""Tests the client's concurrency limit with more operations than the cluster can serve at once."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.fake_network import on_fake_network
 
 
 @on_fake_network
-async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_holds_for_all() -> None:
-    """The bound is taken by writes that a node does not answer: the next one waits longer than it may take, and succeeds."""
+async def test_waiting_for_admission_counts_against_an_explicit_timeout_but_not_the_default() -> None:
+    """Stalled writes fill the limit. The next write waits longer than the default timeout and succeeds."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout=1") as kv:
         held = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(2))
@@ -29,19 +29,19 @@ async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_ho
         busy = asyncio.create_task(batch.run(timeout=60))
         while not cluster.calls("Batch"):
             await asyncio.sleep(0.001)
-        patient = asyncio.create_task(kv.put("patient", "x"))
+        default_timeout = asyncio.create_task(kv.put("patient", "x"))
         with pytest.raises(errors.QueueTimeout) as late:
             await kv.put("hurried", "x", timeout=1.3)
         assert late.value.definite
         held.set()
-        assert (await patient).revision
+        assert (await default_timeout).revision
         assert not any(isinstance(result, errors.KvError) for result in await busy)
         assert await kv.get("hurried") is None
 
 
 @on_fake_network
-async def test_busy_event_loop_while_many_are_started_costs_them_no_time(cluster: FakeCluster) -> None:
-    """The client reads no answers meanwhile. That is no fault of the nodes, so no operation is sent twice."""
+async def test_blocked_event_loop_does_not_cause_retries(cluster: FakeCluster) -> None:
+    """The client reads no responses while its loop is blocked, which is not a failure of the nodes."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, SimulatedLoop)
 
@@ -52,15 +52,15 @@ async def test_busy_event_loop_while_many_are_started_costs_them_no_time(cluster
         await kv.put("k", "0")
         started = [asyncio.create_task(kv.put(f"k{number}", "x", timeout=None)) for number in range(50)]
         loop.call_soon(block_the_loop)
-        assert all(one.revision for one in await asyncio.gather(*started))
+        assert all(write.revision for write in await asyncio.gather(*started))
         (puts,) = kv.statistics().operations
         assert puts.attempts == puts.count == 51
 
 
-def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_waiting(
+def test_blocking_client_keeps_waiting_for_admission_after_a_wakeup_check(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nothing of it leaves while another operation has the only place."""
+    """The waiting operations are not sent while another operation holds the only permit."""
     monkeypatch.setattr(sync, "WAKEUP_CHECK_S", 0.01)
     with (
         running_cluster() as (cluster, do),
@@ -78,15 +78,14 @@ def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_wai
             kv.put("k", "4", timeout=0.3)
         assert (cluster.calls("Put"), cluster.calls("Batch")) == (1, 0)
         do(_set(held))
-        assert all(one.result().revision for one in (first, *waiting))
+        assert all(write.result().revision for write in (first, *waiting))
 
 
 async def _set(event: asyncio.Event) -> None:
     event.set()
 
 
-async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(cluster: FakeCluster) -> None:
-    """Refusals halve what is under way; the operations are tried again, and all succeed."""
+async def test_overloaded_errors_lower_the_concurrency_limit_and_are_retried(cluster: FakeCluster) -> None:
     async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
@@ -94,12 +93,11 @@ async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(clust
         assert kv._context.executor.limiter.size_max < LIMIT_INITIAL
 
 
-async def test_client_closed_all_that_wait_are_told(cluster: FakeCluster) -> None:
-    """Nobody waits for a turn in a client that is closed."""
+async def test_close_fails_all_operations_that_wait_for_admission(cluster: FakeCluster) -> None:
     kv = kvclient.connect(cluster.uri)
     await kv.open()
     writes = [asyncio.create_task(kv.put(f"k{number}", "x")) for number in range(2 * LIMIT_MAX)]
     await asyncio.sleep(0)
     await kv.close()
     ended = await asyncio.gather(*writes, return_exceptions=True)
-    assert {type(one) for one in ended} <= {errors.ClientClosed, errors.OutcomeUnknown}
+    assert {type(write) for write in ended} <= {errors.ClientClosed, errors.OutcomeUnknown}

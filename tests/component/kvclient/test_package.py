@@ -1,4 +1,4 @@
-"""What the package promises as a whole."""
+"""Tests the kvclient package as a whole: generated code, dependencies and typing."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ PACKAGE = Path(kvclient.__file__).parent
 ALLOWED = {"kvclient", "kvcommon", "kvapi", "kvwire", "grpc", "google", "opentelemetry", "xxhash"}
 
 
-def test_sync_twin_is_what_the_generator_makes() -> None:
-    """The two clients cannot drift apart."""
+def test_generated_blocking_client_is_up_to_date() -> None:
     done = subprocess.run(
         [sys.executable, str(PACKAGE.parent.parent / "tools" / "unasync.py"), "--check"],
         capture_output=True,
@@ -23,8 +22,7 @@ def test_sync_twin_is_what_the_generator_makes() -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_imports_only_what_the_thin_wheel_depends_on() -> None:
-    """Never the server, nor anything else that is not declared."""
+def test_package_imports_only_dependencies_of_the_client_wheel() -> None:
     for path in sorted(PACKAGE.rglob("*.py")):
         roots = set()
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -37,6 +35,5 @@ def test_imports_only_what_the_thin_wheel_depends_on() -> None:
         assert roots - set(sys.stdlib_module_names) <= ALLOWED, path
 
 
-def test_package_is_typed() -> None:
-    """Type checkers look inside."""
+def test_package_has_py_typed_marker() -> None:
     assert (PACKAGE / "py.typed").exists()

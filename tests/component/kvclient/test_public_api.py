@@ -1,4 +1,4 @@
-"""The conventions of the SDK's public API: errors, results, durations and documentation."""
+"""Tests the conventions of the SDK's public API: errors, results, durations and documentation."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ def test_error_survives_pickling_and_copying(name: str) -> None:
     error = getattr(errors, name)("it failed", key=b"k", node="a:1", definite=True)
     assert error.args == ("it failed",)
     assert str(error).startswith("key 'k' at node a:1: it failed (")
-    for twin in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
-        assert (type(twin), twin.args, vars(twin), str(twin)) == (
+    for clone in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
+        assert (type(clone), clone.args, vars(clone), str(clone)) == (
             type(error),
             error.args,
             vars(error),

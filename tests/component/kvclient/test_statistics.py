@@ -1,4 +1,4 @@
-"""Every operation of a client is counted, once, with its outcome and its duration."""
+"""Tests that the client's statistics count every operation once, with its outcome and duration."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ Counts = dict[tuple[str, str], dict[str, int]]
 
 
 def counts(statistics: kvclient.Statistics) -> Counts:
-    """How often what ended how: (operation, level) -> outcome -> count."""
+    """Return the count of each outcome, keyed by operation and consistency level."""
     return {
-        (one.operation, str(one.consistency or "")): {
-            outcome: durations.count for outcome, durations in one.outcomes.items()
+        (entry.operation, str(entry.consistency or "")): {
+            outcome: durations.count for outcome, durations in entry.outcomes.items()
         }
-        for one in statistics.operations
+        for entry in statistics.operations
     }
 
 
-async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_outcome(
+async def test_statistics_count_operations_by_kind_consistency_and_outcome(
     cluster: FakeCluster,
 ) -> None:
-    """Also those of sessions, transactions and batches; what nobody sent, as a wrong argument, is none."""
+    """Operations in sessions, transactions and batches count. Calls with invalid arguments do not."""
     async with kvclient.connect(cluster.uri) as kv:
         assert kv.statistics().operations == ()
         await kv.put("k", "v")
@@ -59,8 +59,8 @@ async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_ou
         ("range", "STRONG"): {"OK": 1},
         ("txn", "STRONG"): {"OK": 1},
     }
-    assert [(one.operation, one.consistency or 0) for one in found.operations] == sorted(
-        (one.operation, one.consistency or 0) for one in found.operations
+    assert [(entry.operation, entry.consistency or 0) for entry in found.operations] == sorted(
+        (entry.operation, entry.consistency or 0) for entry in found.operations
     )
     assert found.since <= found.at
     put = found.operations[-3]
@@ -68,10 +68,10 @@ async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_ou
     assert put.durations.min_us > 0
 
 
-async def test_statistics_of_retried_operations_count_them_once_and_their_attempts(
+async def test_statistics_count_a_retried_operation_once_and_all_its_attempts(
     cluster: FakeCluster,
 ) -> None:
-    """Alone, and in a batch, of which only the refused one is tried again."""
+    """In a batch, only the rejected operation is retried."""
     async with kvclient.connect(cluster.uri) as kv:
         cluster.leader_of("k").refusals.append((lambda kind, key: True, NO_LEADER))
         await kv.put("k", "v")
@@ -83,8 +83,8 @@ async def test_statistics_of_retried_operations_count_them_once_and_their_attemp
         assert (put.count, put.attempts) == (3, 5)
 
 
-async def test_statistics_read_before_do_not_change(cluster: FakeCluster) -> None:
-    """They are a copy: the difference of two is what was done in between."""
+async def test_statistics_are_a_snapshot(cluster: FakeCluster) -> None:
+    """The difference between two snapshots covers the operations between them."""
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put("k", "v")
         before = kv.statistics()
@@ -95,8 +95,8 @@ async def test_statistics_read_before_do_not_change(cluster: FakeCluster) -> Non
     assert between.count == 1
 
 
-async def test_statistics_of_coalesced_operations_say_how_many_waited_for_how_long() -> None:
-    """Of those that could leave at once there is no time in the queue; who gave up in it has one."""
+async def test_statistics_record_queue_time_only_for_queued_operations() -> None:
+    """An operation that is cancelled in the queue also has a queue time."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         event = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=event) for _ in range(2))
@@ -119,10 +119,10 @@ async def test_statistics_of_coalesced_operations_say_how_many_waited_for_how_lo
     assert put.queue.max_us <= put.durations.max_us
 
 
-async def test_statistics_of_a_cancelled_batch_count_what_had_its_outcome_and_what_had_not() -> None:
-    """One node answers and the other does not: all are still waited for."""
+async def test_statistics_of_a_cancelled_batch_count_finished_and_cancelled_operations() -> None:
+    """One shard responds while the other has no leader, so the batch is still running when cancelled."""
     async with FakeCluster(nodes=2, shards=2) as cluster, kvclient.connect(cluster.uri) as kv:
-        cluster.elect(0, None)  # Its operations are refused, and pause.
+        cluster.elect(0, None)  # Operations on shard 0 are rejected and back off.
         keys = [
             next(f"{shard}/{n}" for n in range(100) if cluster.shard_of(f"{shard}/{n}") == shard)
             for shard in range(2)
@@ -137,8 +137,7 @@ async def test_statistics_of_a_cancelled_batch_count_what_had_its_outcome_and_wh
 
 
 @on_fake_network
-async def test_statistics_of_a_client_without_a_cluster_count_its_failures() -> None:
-    """An operation that never came to an attempt has failed like any other."""
+async def test_statistics_count_operations_that_fail_before_their_first_attempt() -> None:
     async with FakeCluster(nodes=1) as cluster:
         uri = cluster.uri
     kv = kvclient.connect(uri)
@@ -151,10 +150,9 @@ async def test_statistics_of_a_client_without_a_cluster_count_its_failures() -> 
     assert kv.statistics().operations[0].attempts == 0
 
 
-def test_counters_of_durations_are_microseconds_since_the_caller_began_to_wait(
+def test_counters_record_duration_and_queue_time_in_microseconds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """And the time in the queue is counted apart, where there was one."""
     counters = Counters()
     clock = 5_000.0
     monkeypatch.setattr(_statistics.time, "monotonic", lambda: clock + 1.5)
@@ -170,8 +168,8 @@ def test_counters_of_durations_are_microseconds_since_the_caller_began_to_wait(
     assert (get.queue.count, get.queue.sum_us) == (1, 250_000)
 
 
-async def test_call_of_a_batch_begins_when_the_batch_runs(cluster: FakeCluster) -> None:
-    """Not when it was added: nobody waited then."""
+async def test_duration_of_a_batch_operation_starts_when_the_batch_runs(cluster: FakeCluster) -> None:
+    """The time between adding the operation and running the batch does not count."""
     async with kvclient.connect(cluster.uri) as kv:
         batch = kv.batch().put("k", "v")
         (call,) = batch._calls
@@ -180,8 +178,7 @@ async def test_call_of_a_batch_begins_when_the_batch_runs(cluster: FakeCluster) 
         assert kv.statistics().operations[0].durations.max_us < 60_000_000
 
 
-def test_counters_of_many_threads_lose_nothing() -> None:
-    """Exact: every thread's every operation."""
+def test_counters_are_thread_safe() -> None:
     counters = Counters()
     interval = sys.getswitchinterval()
 
@@ -205,8 +202,8 @@ def test_counters_of_many_threads_lose_nothing() -> None:
     assert (put.count, sum(put.durations.counts.values())) == (20_000, 20_000)
 
 
-def test_sync_client_statistics_count_what_all_threads_did() -> None:
-    """The same on threads that share calls: none is lost, and those that waited for a slot are known."""
+def test_sync_client_statistics_count_the_operations_of_all_threads() -> None:
+    """The threads share batch RPCs, and every batched operation has a queue time."""
     with running_cluster(nodes=1) as (cluster, _), kvclient.connect_sync(cluster.uri) as kv:
 
         def work(number: int) -> None:
@@ -221,5 +218,5 @@ def test_sync_client_statistics_count_what_all_threads_did() -> None:
             thread.join(10)
         found = kv.statistics()
         assert counts(found) == {("get", "EVENTUAL"): {"OK": 80}, ("put", "STRONG"): {"OK": 80}}
-        assert [one.attempts for one in found.operations] == [80, 80]
-        assert sum(cluster.nodes["n1"].batch_sizes) <= sum(one.queue.count for one in found.operations)
+        assert [entry.attempts for entry in found.operations] == [80, 80]
+        assert sum(cluster.nodes["n1"].batch_sizes) <= sum(entry.queue.count for entry in found.operations)

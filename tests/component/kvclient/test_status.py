@@ -1,4 +1,4 @@
-"""What a failed call means: the table of definite and unknown."""
+"""Tests how gRPC statuses map to SDK errors, and which errors are definite for a write."""
 
 from __future__ import annotations
 
@@ -13,10 +13,16 @@ from tests.support.fake_cluster import Refusal
 
 C = grpc.StatusCode
 NODE = "127.0.0.1:7401"
-REFUSED = f"failed to connect to all addresses; last error: UNKNOWN: ipv4:{NODE}: Failed to connect to remote host: refused"
-STRANGER = f"failed to connect to all addresses; last error: UNAVAILABLE: ipv4:{NODE}: Failed parsing HTTP/2 (got 79)"
+REFUSED = (
+    f"failed to connect to all addresses; last error: UNKNOWN: ipv4:{NODE}: "
+    "Failed to connect to remote host: refused"
+)
+NOT_GRPC = (
+    f"failed to connect to all addresses; last error: UNAVAILABLE: ipv4:{NODE}: "
+    "Failed parsing HTTP/2 (got 79)"
+)
 
-# code, reason, class for a read, class for a write, whether the write is certain not to have happened
+# Columns: code, reason, error class for a read, error class for a write, whether the write error is definite.
 TABLE = [
     (C.FAILED_PRECONDITION, "NOT_LEADER", errors.NotLeader, errors.NotLeader, True),
     (C.FAILED_PRECONDITION, "WRONG_SHARD", errors.WrongShard, errors.WrongShard, True),
@@ -38,7 +44,7 @@ TABLE = [
     (C.PERMISSION_DENIED, "OLD_COPY", errors.WrongCluster, errors.WrongCluster, True),
     (C.INTERNAL, "INTERNAL", errors.InternalError, errors.OutcomeUnknown, False),
     (C.ABORTED, "A_REASON_OF_THE_FUTURE", errors.InternalError, errors.OutcomeUnknown, False),
-    # Without ErrorInfo: gRPC's own word, or a proxy's.
+    # Statuses without ErrorInfo, which come from gRPC itself or from a proxy.
     (C.UNAVAILABLE, "", errors.Unavailable, errors.OutcomeUnknown, False),
     (C.DEADLINE_EXCEEDED, "", errors.DeadlineExceeded, errors.OutcomeUnknown, False),
     (C.CANCELLED, "", errors.ClientClosed, errors.OutcomeUnknown, False),
@@ -52,20 +58,24 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("code", "reason", "read", "write", "definite"), TABLE)
-def test_error_from_each_status_gives_its_class_and_says_whether_it_is_definite(
+def test_status_maps_to_error_class_and_definiteness(
     code: grpc.StatusCode,
     reason: str,
     read: type[errors.KvError],
     write: type[errors.KvError],
     definite: bool,
 ) -> None:
-    """Reads are always definite; a write only with proof, in a call of its own and in a batch alike."""
+    """A read error is always definite.
+
+    A write error is definite only if the status proves that the write was not applied. The same mapping
+    applies to single RPCs and to operations in a batch.
+    """
     trailing = Refusal(code, reason, message="why").trailing() if reason else ()
-    of_call = failure_of_call(code, "why", trailing, NODE)
-    of_operation = failure_of_operation(
+    call_failure = failure_of_call(code, "why", trailing, NODE)
+    operation_failure = failure_of_operation(
         kv_pb2.OperationError(code=code.value[0], message="why", reason=reason)
     )
-    for failure in (of_call, of_operation):
+    for failure in (call_failure, operation_failure):
         as_read = error_from(failure, is_write=False, key=b"k", node=NODE)
         as_write = error_from(failure, is_write=True, key=b"k", node=NODE)
         assert (type(as_read), as_read.definite) == (read, True)
@@ -77,22 +87,23 @@ def test_error_from_each_status_gives_its_class_and_says_whether_it_is_definite(
 
 
 SERVER_ERRORS = [
-    one
-    for one in vars(kvnode.errors).values()
-    if isinstance(one, type)
-    and issubclass(one, kvnode.errors.KvnodeError)
-    and one is not kvnode.errors.KvnodeError
+    cls
+    for cls in vars(kvnode.errors).values()
+    if isinstance(cls, type)
+    and issubclass(cls, kvnode.errors.KvnodeError)
+    and cls is not kvnode.errors.KvnodeError
 ]
 
 
-@pytest.mark.parametrize("of_server", SERVER_ERRORS, ids=lambda one: one.__name__)
-def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(
-    of_server: type[kvnode.errors.KvnodeError],
+@pytest.mark.parametrize("server_error", SERVER_ERRORS, ids=lambda cls: cls.__name__)
+def test_sdk_and_server_agree_on_which_errors_are_definite(
+    server_error: type[kvnode.errors.KvnodeError],
 ) -> None:
-    """The server's tree and the SDK's say the same about every reason."""
-    code = next(code for code in grpc.StatusCode if code.value[0] == of_server.code)
-    error = error_from(Failure(code, "why", of_server.reason, {}, None), is_write=True, key=None, node=None)
-    assert (error.reason, error.definite) == (of_server.reason, of_server.definite)
+    code = next(code for code in grpc.StatusCode if code.value[0] == server_error.code)
+    error = error_from(
+        Failure(code, "why", server_error.reason, {}, None), is_write=True, key=None, node=None
+    )
+    assert (error.reason, error.definite) == (server_error.reason, server_error.definite)
     assert not isinstance(error, errors.InternalError)
 
 
@@ -101,19 +112,23 @@ def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(
     [
         (REFUSED, True),
         (
-            "failed to connect to all addresses; last error: UNAVAILABLE: ipv6:%5B::1%5D:7401: connection timed out",
+            "failed to connect to all addresses; last error: UNAVAILABLE: ipv6:%5B::1%5D:7401: "
+            "connection timed out",
             True,
         ),
         (
-            f"failed to connect to all addresses; last error: UNAVAILABLE: {NODE}: Failed to connect to remote host",
+            f"failed to connect to all addresses; last error: UNAVAILABLE: {NODE}: "
+            "Failed to connect to remote host",
             True,
         ),
         (
-            "failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: the connection attempt timed out",
+            "failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: "
+            "the connection attempt timed out",
             True,
         ),
         (
-            "failed to connect to all addresses; last error: UNAVAILABLE: 127.0.0.1:7402: Failed to connect to remote host",
+            "failed to connect to all addresses; last error: UNAVAILABLE: 127.0.0.1:7402: "
+            "Failed to connect to remote host",
             False,
         ),
         (f"errors resolving {NODE}: [field:hostname lookup error:Domain name not found]", True),
@@ -129,22 +144,22 @@ def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(
         ("", False),
     ],
 )
-def test_never_connected_only_grpcs_own_words_about_our_node_are_proof(message: str, proof: bool) -> None:
-    """Only where gRPC itself says that it could not connect to that very node is a write certain not to have left."""
+def test_only_a_connect_failure_for_the_target_node_proves_that_a_write_was_not_sent(
+    message: str, proof: bool
+) -> None:
     assert never_connected(message, NODE) is proof
     error = error_from(failure_of_call(C.UNAVAILABLE, message, (), NODE), is_write=True, key=None, node=NODE)
     assert error.definite is proof
     assert error.reason == ("CONNECT_FAILED" if proof else "OUTCOME_UNKNOWN")
 
 
-def test_never_connected_words_with_trailing_metadata_are_no_proof() -> None:
-    """A server that repeats gRPC's words sends metadata with them, so it was reached."""
+def test_connect_failure_message_with_trailing_metadata_is_not_definite() -> None:
+    """Trailing metadata shows that a server was reached and only relayed gRPC's message."""
     failure = failure_of_call(C.UNAVAILABLE, REFUSED, (("x", "y"),), NODE)
     assert error_from(failure, is_write=True, key=None, node=NODE).definite is False
 
 
-def test_failure_of_call_rich_details_are_read() -> None:
-    """Metadata and retry delay arrive; broken or foreign details count as none."""
+def test_failure_of_call_reads_status_details_and_ignores_malformed_ones() -> None:
     refusal = Refusal(C.FAILED_PRECONDITION, "COMPARE_FAILED", {"revision": "7"}, retry_after_ms=250)
     error = error_from(
         failure_of_call(refusal.code, "no", refusal.trailing(), NODE), is_write=True, key=b"k", node=NODE
@@ -155,8 +170,8 @@ def test_failure_of_call_rich_details_are_read() -> None:
     assert broken.reason == ""
 
 
-def test_kv_error_text_says_what_where_and_what_to_do() -> None:
-    """The message names reason, key and node, and gives advice; long keys are cut."""
+def test_error_text_includes_key_node_reason_and_advice() -> None:
+    """A long key is truncated."""
     error = errors.NoSpace("the disk is full", key=b"k" * 400, node=NODE)
     text = str(error)
     assert text.startswith("key 'kkk")
@@ -174,8 +189,8 @@ def test_kv_error_text_says_what_where_and_what_to_do() -> None:
         (b"a\nb", r"b'a\nb'"),
     ],
 )
-def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: str) -> None:
-    """The server names the key too: one mention is left, readable where the key is printable text."""
+def test_error_text_mentions_the_key_once(key: bytes, shown: str) -> None:
+    """The server's message may also contain the key. A printable key is shown as text."""
     message = f"key {key!r} does not exist, not the expected 77"
     text = str(errors.CompareFailed(message, key=key, node=NODE))
     assert text.startswith(
@@ -193,8 +208,8 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         (C.UNAVAILABLE, REFUSED, f"no connection could be made (gRPC: {REFUSED})"),
         (
             C.UNAVAILABLE,
-            STRANGER,
-            f"the other side closed the connection, or does not speak gRPC (gRPC: {STRANGER})",
+            NOT_GRPC,
+            f"the other side closed the connection, or does not speak gRPC (gRPC: {NOT_GRPC})",
         ),
         (C.UNAVAILABLE, "Socket closed", "the connection broke (gRPC: Socket closed)"),
         (
@@ -212,8 +227,8 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
         (C.UNKNOWN, "", "the call failed"),
     ],
 )
-def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, message: str, words: str) -> None:
-    """What gRPC says by itself is put into our words first, for a read and in an unknown outcome; a node's words stay."""
+def test_grpc_message_follows_the_sdk_explanation(code: grpc.StatusCode, message: str, words: str) -> None:
+    """This applies to reads and to unknown outcomes. A message from a node is left unchanged."""
     failure = failure_of_call(code, message, (), NODE)
     read = error_from(failure, is_write=False, key=None, node=NODE)
     assert str(read).startswith(f"node {NODE}: {words} (")
@@ -224,8 +239,8 @@ def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, messag
 
 
 @pytest.mark.parametrize(("hint", "leader"), [(NODE, NODE), ("", None)])
-def test_not_leader_names_the_leader_if_the_node_knew_it(hint: str, leader: str | None) -> None:
-    """A node without a leader sends an empty hint."""
+def test_not_leader_error_names_the_leader_if_known(hint: str, leader: str | None) -> None:
+    """A node that knows no leader sends an empty hint."""
     refusal = kv_pb2.OperationError(
         code=C.FAILED_PRECONDITION.value[0], reason="NOT_LEADER", metadata={"leader": hint}
     )

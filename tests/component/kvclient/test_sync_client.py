@@ -1,4 +1,4 @@
-"""The client on threads: the same operations, and combining among threads."""
+"""Tests the blocking client: its operations, batching across threads, and interruption by signals."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ Running = tuple[FakeCluster, Callable[[Any], Any]]
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[Running]:
-    """One cluster for this module, on a loop of its own."""
+    """Run one fake cluster for the whole module, on its own event loop."""
     with running_cluster() as cluster:
         yield cluster
 
 
 def in_threads(count: int, work: Callable[[int], None]) -> list[BaseException]:
-    """Run `work(number)` on so many threads at once; what they raised."""
+    """Run `work(number)` on `count` threads concurrently, and return the exceptions that they raised."""
     failed: list[BaseException] = []
 
     def run(number: int) -> None:
@@ -49,7 +49,6 @@ def in_threads(count: int, work: Callable[[int], None]) -> list[BaseException]:
 
 
 def test_sync_client_all_operations_work(running: Running) -> None:
-    """A tour: what the client on asyncio does, without await."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
         first = kv.put("tour/a", "1")
@@ -76,8 +75,8 @@ def test_sync_client_all_operations_work(running: Running) -> None:
         kv.get("tour/a")
 
 
-def test_sync_client_misuse_is_an_invalid_argument(running: Running) -> None:
-    """The same checks as on asyncio, where threads would overflow or wait for ever."""
+def test_sync_client_rejects_invalid_arguments(running: Running) -> None:
+    """Without validation, an infinite or huge timeout would overflow or block a thread forever."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
         for timeout in (float("inf"), float("nan"), 1e300, "1", 0):
@@ -99,17 +98,16 @@ def test_sync_client_misuse_is_an_invalid_argument(running: Running) -> None:
             batch.run()
 
 
-def test_sync_client_threads_coalesce_and_every_one_gets_its_own_answer(running: Running) -> None:
-    """Sixteen threads share one client: batches are formed, answers are not mixed up."""
+def test_sync_client_batches_across_threads_without_mixing_up_responses(running: Running) -> None:
     cluster, _ = running
     before = cluster.calls("Batch")
 
     def work(number: int) -> None:
-        for turn in range(10):
-            kv.put(f"thread/{number}", f"{number}.{turn}")
+        for iteration in range(10):
+            kv.put(f"thread/{number}", f"{number}.{iteration}")
             value = kv.get(f"thread/{number}")
             assert value is not None
-            assert value.text == f"{number}.{turn}"
+            assert value.text == f"{number}.{iteration}"
 
     with kvclient.connect_sync(cluster.uri) as kv:
         assert in_threads(16, work) == []
@@ -118,8 +116,8 @@ def test_sync_client_threads_coalesce_and_every_one_gets_its_own_answer(running:
     assert cluster.calls("Batch") > before
 
 
-def test_sync_client_refused_or_answer_lost_is_retried_and_happens_once(running: Running) -> None:
-    """The same rules as on asyncio."""
+def test_sync_client_retries_rejected_and_lost_writes_and_applies_them_once(running: Running) -> None:
+    """As with asyncio, an eventual write with a lost response is not retried."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
         cluster.leader_of("k").refusals.append((lambda kind, key: True, NO_LEADER))
@@ -137,11 +135,10 @@ def test_sync_client_refused_or_answer_lost_is_retried_and_happens_once(running:
         assert value.revision == version + 2
 
 
-def test_sync_client_transaction_that_lost_is_a_conflict(running: Running) -> None:
-    """Leaving the `with` raises it."""
+def test_sync_client_transaction_raises_conflict_on_exit(running: Running) -> None:
     cluster, _ = running
 
-    def lose() -> None:
+    def run_with_conflict() -> None:
         with kv.transaction() as t:
             t.get("contended")
             kv.put("contended", "theirs")
@@ -149,14 +146,14 @@ def test_sync_client_transaction_that_lost_is_a_conflict(running: Running) -> No
 
     with kvclient.connect_sync(cluster.uri) as kv:
         with pytest.raises(errors.Conflict):
-            lose()
+            run_with_conflict()
         value = kv.get("contended")
         assert value is not None
         assert value.text == "theirs"
 
 
-def test_sync_client_threads_that_increment_in_transactions_lose_none(running: Running) -> None:
-    """Plain functions; those that lose are run again; every write has a number of its own."""
+def test_sync_client_concurrent_transactions_lose_no_increment(running: Running) -> None:
+    """Conflicting transactions run again, and every request id is acknowledged in the end."""
     cluster, _ = running
 
     def increment(t: kvclient.OptimisticTransaction) -> None:
@@ -172,8 +169,8 @@ def test_sync_client_threads_that_increment_in_transactions_lose_none(running: R
         assert session.acknowledged == session._last >= 4
 
 
-def test_sync_client_thread_that_gives_up_takes_nobody_along() -> None:
-    """Threads that wait in the queue of a stalled node: the hurried one leaves, definite; the patient one is served."""
+def test_sync_client_timeout_in_the_queue_does_not_affect_other_threads() -> None:
+    """Two writes queue for a stalled node. One times out with a definite error, and the other succeeds."""
     with running_cluster(nodes=1) as (single, do), kvclient.connect_sync(single.uri) as kv:
         node = single.nodes["n1"]
         event = asyncio.Event()
@@ -200,8 +197,7 @@ def test_sync_client_thread_that_gives_up_takes_nobody_along() -> None:
         assert kv.get("patient") is not None
 
 
-def test_sync_client_leader_down_writes_continue_with_the_next_one() -> None:
-    """A stopped node costs retries, not errors, once there is a new leader."""
+def test_sync_client_write_succeeds_on_the_next_leader() -> None:
     with running_cluster() as (cluster, do), kvclient.connect_sync(cluster.uri) as kv:
         kv.put("k", "1")
         old = cluster.leader_of("k")
@@ -217,14 +213,15 @@ async def _set(event: asyncio.Event) -> None:
 
 
 class TimeLimit(Exception):
-    """What a signal handler raises into whatever the thread does."""
+    """Stands in for an exception that a signal handler raises at an arbitrary point."""
 
 
 def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
-    """Run `operate` and raise a `TimeLimit` before the `line`-th line that it executes in the SDK. False: it has fewer.
+    """Run `operate` and raise `TimeLimit` before the `line`-th line that it executes in the SDK.
 
-    Never on the line of a `with` that takes a lock, which is traced once more on the way out: Python looks for signals after
-    calls and at jumps, so never between the end of such a block and the lock's release.
+    Return False if `operate` executes fewer lines. The line of a `with` that takes a lock is skipped, because
+    it is traced again on exit. Python checks for signals after calls and at jumps, so no signal arrives
+    between the end of such a block and the release of the lock.
     """
     left = line
 
@@ -251,21 +248,21 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
     return left <= 0
 
 
-def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
-    """Time limits and Ctrl-C raise between any two lines: the next operation finds a slot, a queue and a name for itself."""
+def test_sync_client_stays_usable_after_an_interruption_at_any_line(running: Running) -> None:
+    """A time limit or Ctrl-C can raise between any two lines, which must not block later operations."""
     cluster, _ = running
     with kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60&max_inflight=1") as kv:
 
         def try_put() -> bool:
-            # A lost slot is reclaimed by the first attempt after its timeout, which is therefore short and may expire.
+            # The first attempt that times out reclaims a leaked slot, so the timeout is short and may expire.
             with suppress(errors.DeadlineExceeded, errors.OutcomeUnknown):
                 return bool(kv.put("k", "1", timeout=1))
             return False
 
         def is_idle() -> bool:
             return not any(
-                one._batcher.in_flight or one._batcher.queued
-                for one in kv._context.executor.pool.connections.values()
+                connection._batcher.in_flight or connection._batcher.queued
+                for connection in kv._context.executor.pool.connections.values()
             )
 
         kv.put("k", "0")
@@ -277,8 +274,8 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
         until(lambda: try_put() and is_idle(), what="a client without calls in flight")
 
 
-def test_sync_client_transaction_deletes_and_increments_at_its_commit(running: Running) -> None:
-    """Increments of one key add up, and they cannot be mixed with a read or another write of that key."""
+def test_sync_client_transaction_applies_deletes_and_increments_at_commit(running: Running) -> None:
+    """Increments of one key add up, and cannot be mixed with a read or another write of that key."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
         kv.put("both/gone", "v")
@@ -294,7 +291,7 @@ def test_sync_client_transaction_deletes_and_increments_at_its_commit(running: R
         assert [(item.key, item.value) for item in kv.range(prefix="both/")] == [(b"both/sum", b"3")]
 
 
-def test_sync_client_batch_sends_no_write_behind_one_that_has_timed_out() -> None:
+def test_sync_client_batch_does_not_send_a_write_after_an_earlier_one_timed_out() -> None:
     """The earlier write of the key might still take effect after the later one."""
     release = asyncio.Event()
     with running_cluster(nodes=1) as (cluster, do), kvclient.connect_sync(cluster.uri) as kv:
@@ -313,15 +310,15 @@ def test_sync_client_batch_sends_no_write_behind_one_that_has_timed_out() -> Non
     assert "earlier operations of the batch" in second.message
 
 
-def test_sync_client_queued_call_whose_time_is_over_is_not_sent(running: Running) -> None:
-    """The error is definite, and the connection gets its slot back."""
+def test_sync_client_does_not_send_a_queued_call_after_its_deadline(running: Running) -> None:
+    """The error is definite, and the connection's slot is released."""
     cluster, _ = running
     with kvclient.connect_sync(cluster.uri) as kv:
         connection = kv._context.executor.pool.get(cluster.leader_of("late").address)
         call = get_call(b"late", kvclient.Consistency.STRONG, None)
         call.attempt_deadline = 0.0
-        (ticket,) = connection.start([call])
+        (queued,) = connection.start([call])
         with pytest.raises(errors.DeadlineExceeded, match="before the operation was sent") as caught:
-            connection.wait(ticket)
+            connection.wait(queued)
         assert caught.value.definite
         assert connection._batcher.in_flight == 0

@@ -1,4 +1,4 @@
-"""Optimistic transactions, and running them until they commit."""
+"""Tests optimistic transactions and `run_in_transaction`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,14 @@ from tests.support.values import bytes_of
 
 
 async def text_of(kv: kvclient.AsyncClient, key: str) -> str | None:
-    """What a key holds."""
+    """Return the key's value as text, or None if the key does not exist."""
     value = await kv.get(key)
     return value.text if value is not None else None
 
 
-async def test_transaction_commits_all_writes_at_its_end_in_one_txn(
+async def test_transaction_commits_all_writes_on_exit_in_one_rpc(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Nothing is visible before; the result tells what was committed."""
     await kv.put("a", "1")
     await kv.put("c", "x")
     async with kv.transaction() as t:
@@ -41,10 +40,9 @@ async def test_transaction_commits_all_writes_at_its_end_in_one_txn(
     assert cluster.calls("Txn") == 1
 
 
-async def test_transaction_sees_its_own_writes_and_reads_a_key_once(
+async def test_transaction_sees_its_own_writes_and_caches_reads(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The last write of a key counts; reads of a key that overlap have one answer."""
     async with kv.transaction() as t:
         t.put("w", "1")
         t.put("w", "2")
@@ -59,15 +57,15 @@ async def test_transaction_sees_its_own_writes_and_reads_a_key_once(
     assert await text_of(kv, "w") == "3"
 
 
-async def test_transaction_reads_that_overlap_have_one_answer(
+async def test_concurrent_reads_of_a_key_return_the_same_value(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """The first to end is everybody's, although the other one saw something newer."""
+    """Both reads return the first response, although the slower RPC saw a newer value."""
     event = asyncio.Event()
     leader = cluster.leader_of("r")
     leader.faults.append(Fault(stall=event))
 
-    async def lose() -> None:
+    async def run_with_conflict() -> None:
         async with kv.transaction() as t:
             slow = asyncio.ensure_future(t.get("r"))
             while not leader.calls["Get"]:
@@ -78,16 +76,15 @@ async def test_transaction_reads_that_overlap_have_one_answer(
             assert await slow is None
 
     with pytest.raises(errors.Conflict):
-        await lose()
+        await run_with_conflict()
 
 
-async def test_transaction_read_again_after_a_change_is_the_first_answer_and_a_conflict(
+async def test_repeated_read_returns_the_first_value_and_the_commit_conflicts(
     kv: kvclient.AsyncClient,
 ) -> None:
-    """One state as far as the body can see; that it was not the last one shows at the commit."""
     await kv.put("r", "1")
 
-    async def lose() -> None:
+    async def run_with_conflict() -> None:
         async with kv.transaction() as t:
             assert bytes_of(await t.get("r")) == b"1"
             await kv.put("r", "2")
@@ -95,27 +92,27 @@ async def test_transaction_read_again_after_a_change_is_the_first_answer_and_a_c
             t.put("r", "1 + 1")
 
     with pytest.raises(errors.Conflict):
-        await lose()
+        await run_with_conflict()
     assert await text_of(kv, "r") == "2"
 
 
 @pytest.mark.parametrize("change", ["write", "delete", "create"])
-async def test_transaction_something_read_was_changed_is_a_conflict_and_writes_nothing(
+async def test_change_to_a_read_key_causes_a_conflict_and_nothing_is_written(
     cluster: FakeCluster, kv: kvclient.AsyncClient, change: str
 ) -> None:
-    """Also that it was deleted, and that what did not exist was created; it is not tried again by itself."""
+    """Deleting or creating the key is also a change. The client does not retry the transaction."""
     if change != "create":
         await kv.put("r", "1")
     t = kv.transaction()
 
-    async def lose() -> None:
+    async def run_with_conflict() -> None:
         async with t:
             await t.get("r")
             t.put("w", "1")
             await (kv.delete("r") if change == "delete" else kv.put("r", "1"))
 
     with pytest.raises(errors.Conflict) as caught:
-        await lose()
+        await run_with_conflict()
     assert caught.value.definite
     assert await text_of(kv, "w") is None
     assert cluster.calls("Txn") == 1
@@ -123,10 +120,10 @@ async def test_transaction_something_read_was_changed_is_a_conflict_and_writes_n
     assert not t.result.succeeded
 
 
-async def test_transaction_that_only_read_verifies_without_writing(
+async def test_read_only_transaction_validates_its_reads_without_writing(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Its reads were one state, or it is a conflict; a read-only transaction finds out."""
+    """A transaction that neither reads nor writes sends nothing."""
     await kv.put("a", "1")
     async with kv.transaction() as t:
         await t.get("a")
@@ -134,22 +131,21 @@ async def test_transaction_that_only_read_verifies_without_writing(
     assert cluster.request_ids[-1] is None
     assert (cluster.calls("Txn"), t.result is not None) == (1, True)
 
-    async def lose() -> None:
+    async def run_with_conflict() -> None:
         async with kv.transaction() as t:
             await t.get("a")
             await kv.put("a", "2")
 
     with pytest.raises(errors.Conflict):
-        await lose()
+        await run_with_conflict()
     async with kv.transaction() as t:
         pass
     assert (cluster.calls("Txn"), t.result) == (2, None)
 
 
-async def test_transaction_body_raises_nothing_is_sent(
+async def test_transaction_sends_nothing_if_its_body_raises_or_is_cancelled(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Any exception passes, a cancellation too."""
 
     async def fail(error: BaseException) -> None:
         async with kv.transaction() as t:
@@ -163,8 +159,7 @@ async def test_transaction_body_raises_nothing_is_sent(
     assert await text_of(kv, "w") is None
 
 
-async def test_transaction_outside_of_its_with_is_refused(kv: kvclient.AsyncClient) -> None:
-    """Before it began, after it ended, and a second time."""
+async def test_transaction_cannot_be_used_outside_its_with_block(kv: kvclient.AsyncClient) -> None:
     t = kv.transaction()
     with pytest.raises(errors.InvalidArgument, match="inside `async with`"):
         t.put("k", "1")
@@ -172,7 +167,7 @@ async def test_transaction_outside_of_its_with_is_refused(kv: kvclient.AsyncClie
         late = asyncio.ensure_future(t.get("k"))
         await asyncio.sleep(0)
     with pytest.raises(errors.InvalidArgument):
-        await late  # A read that was still under way was not verified.
+        await late  # The commit did not validate this read, which was still in flight.
     for use in (lambda: t.put("k", "1"), lambda: t.delete("k")):
         with pytest.raises(errors.InvalidArgument, match="has ended"):
             use()
@@ -183,8 +178,7 @@ async def test_transaction_outside_of_its_with_is_refused(kv: kvclient.AsyncClie
             pass
 
 
-async def test_transaction_wrong_argument_shows_where_it_is_written(kv: kvclient.AsyncClient) -> None:
-    """Not at the commit."""
+async def test_transaction_validates_arguments_immediately(kv: kvclient.AsyncClient) -> None:
     async with kv.transaction() as t:
         for field, use in (
             ("key", lambda: t.put("", "v")),
@@ -198,10 +192,10 @@ async def test_transaction_wrong_argument_shows_where_it_is_written(kv: kvclient
             await t.get("")
 
 
-async def test_transaction_commit_answer_lost_is_committed_once(
+async def test_commit_with_lost_response_is_applied_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Although its own write changed what it had read: the retry is recognised."""
+    """The commit changed a key that it had read, so the retry would conflict without its request id."""
     await kv.put("a", "1")
     async with kv.transaction() as t:
         t.put("a", str(int(bytes_of(await t.get("a")) or 0) + 1))
@@ -209,10 +203,9 @@ async def test_transaction_commit_answer_lost_is_committed_once(
     assert await text_of(kv, "a") == "2"
 
 
-async def test_transaction_of_a_session_is_seen_by_its_reads(
+async def test_session_reads_see_the_session_transaction(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Sessions have it too."""
     for node in cluster.nodes.values():
         node.lag = {shard.number: 0 for shard in cluster.shards if cluster.leaders[shard.number] != node.name}
     session = kv.session()
@@ -227,23 +220,22 @@ async def test_transaction_of_a_session_is_seen_by_its_reads(
 
 
 async def increment(t: kvclient.AsyncOptimisticTransaction) -> int:
-    """One more in "n"."""
+    """Add one to the key "n" and return the new value."""
     number = int(bytes_of(await t.get("n")) or 0) + 1
     t.put("n", str(number))
     return number
 
 
-async def test_run_in_transaction_many_at_once_lose_no_increment(kv: kvclient.AsyncClient) -> None:
-    """Those that lose against another are run again, and each returns its own number."""
+async def test_concurrent_run_in_transaction_loses_no_increment(kv: kvclient.AsyncClient) -> None:
     numbers = await asyncio.gather(*(kv.run_in_transaction(increment) for _ in range(6)))
     assert sorted(numbers) == [1, 2, 3, 4, 5, 6]
     assert await text_of(kv, "n") == "6"
 
 
-async def test_run_in_transaction_conflict_of_the_server_is_run_again_after_growing_pauses(
+async def test_run_in_transaction_retries_conflicts_with_exponential_backoff(
     cluster: FakeCluster, kv: kvclient.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A new transaction each time, as the first one has ended; back-off doubles, with jitter over its upper half."""
+    """Each attempt gets a new transaction. The backoff doubles, with jitter over its upper half."""
     pauses: list[float] = []
 
     async def sleep(seconds: float) -> None:
@@ -265,16 +257,15 @@ async def test_run_in_transaction_conflict_of_the_server_is_run_again_after_grow
 
 
 @on_fake_network
-async def test_run_in_transaction_time_is_up_raises_the_last_conflict(
+async def test_run_in_transaction_raises_the_last_conflict_at_the_timeout(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Within the time given, for all of it together, and never much longer."""
+    """The timeout applies to all attempts together."""
     cluster.leader_of("n").refusals.extend((lambda kind, key: kind == "txn", CONFLICT) for _ in range(1_000))
     started = asyncio.get_running_loop().time()
     with pytest.raises(errors.Conflict) as caught:
-        await kv.run_in_transaction(
-            increment, timeout=1.0
-        )  # Attempts until 0.6 s; the next pause would be as long.
+        # The attempts take about 0.6 s, and the next backoff would exceed the timeout.
+        await kv.run_in_transaction(increment, timeout=1.0)
     assert asyncio.get_running_loop().time() - started < 1.02
     assert caught.value.reason == "CONFLICT"
     assert cluster.calls("Txn") > 1
@@ -283,30 +274,31 @@ async def test_run_in_transaction_time_is_up_raises_the_last_conflict(
         (lambda kind, key: kind == "txn", replace(CONFLICT, retry_after_ms=60_000))
     )
     with pytest.raises(errors.Conflict):
-        await kv.run_in_transaction(increment)  # At once: the pause that is asked for would outlast the time.
+        # This fails immediately, because the server's retry delay exceeds the timeout.
+        await kv.run_in_transaction(increment)
 
 
 @on_fake_network
-async def test_run_in_transaction_late_after_a_conflict_raises_the_conflict(
+async def test_run_in_transaction_prefers_an_earlier_conflict_to_a_timeout_error(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """What kept it from succeeding says more than that the time is over; without one it is the time."""
-    lost = 0
+    """The conflict explains the failure better. Without a conflict, the error is DeadlineExceeded."""
+    attempts = 0
 
     async def body(t: kvclient.AsyncOptimisticTransaction) -> None:
-        nonlocal lost
-        lost += 1
-        if lost == 2:
+        nonlocal attempts
+        attempts += 1
+        if attempts == 2:
             for node in cluster.nodes.values():
                 node.faults.extend(Fault(stall=event) for _ in range(4))
-        await t.get(f"new in attempt {lost}")
+        await t.get(f"new in attempt {attempts}")
         await increment(t)
 
     event = asyncio.Event()
     cluster.leader_of("n").refusals.append((lambda kind, key: kind == "txn", CONFLICT))
     with pytest.raises(errors.Conflict):
         await kv.run_in_transaction(body, timeout=0.6)
-    assert lost == 2
+    assert attempts == 2
     started = asyncio.get_running_loop().time()
     with pytest.raises(errors.DeadlineExceeded):
         await kv.run_in_transaction(increment, timeout=0.02)
@@ -315,10 +307,10 @@ async def test_run_in_transaction_late_after_a_conflict_raises_the_conflict(
 
 
 @on_fake_network
-async def test_run_in_transaction_other_errors_pass_and_unknown_outcomes_are_not_repeated(
+async def test_run_in_transaction_does_not_retry_other_errors_or_unknown_outcomes(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Only a conflict is known to have changed nothing, and to be worth another run."""
+    """Only a conflict guarantees that nothing was written and that another run may succeed."""
     runs = 0
 
     async def body(t: kvclient.AsyncOptimisticTransaction) -> None:
@@ -338,8 +330,7 @@ async def test_run_in_transaction_other_errors_pass_and_unknown_outcomes_are_not
     assert runs == 2
 
 
-async def test_run_in_transaction_wrong_timeout_runs_nothing(kv: kvclient.AsyncClient) -> None:
-    """Checked as everywhere."""
+async def test_run_in_transaction_rejects_an_invalid_timeout(kv: kvclient.AsyncClient) -> None:
     with pytest.raises(errors.InvalidArgument) as caught:
         await kv.run_in_transaction(increment, timeout=0)
     assert caught.value.field == "timeout"

@@ -1,4 +1,4 @@
-"""What carries a client's calls."""
+"""Tests the client on both transports, kvwire and grpcio."""
 
 from __future__ import annotations
 
@@ -18,46 +18,49 @@ from kvcommon.transport import TRANSPORTS
 from tests.support.fake_cluster import FakeCluster, Fault
 
 NAMES = {"kvwire": "kvwire", "grpcio": "grpc-c"}
-"""What each transport calls itself, in the user agent."""
+"""The name that each transport sends in its user agent."""
 
 
-def carriers(cluster: FakeCluster) -> set[str]:
-    """What the nodes saw."""
+def transports_seen(cluster: FakeCluster) -> set[str]:
+    """Return the transports that the nodes have seen in user agents."""
     agents = [metadata["user-agent"] for node in cluster.nodes.values() for metadata in node.metadata]
     return {transport for agent in agents for transport, name in NAMES.items() if name in agent}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_transport_in_the_address_carries_all_calls(
+async def test_connect_uses_the_transport_from_the_uri_for_all_rpcs(
     cluster: FakeCluster, transport: str
 ) -> None:
-    """The first question for the map as well as operations and batches."""
+    """That includes the first request for the cluster map."""
     async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
         assert not [
-            one for one in await kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)
+            result
+            for result in await kv.batch().get("k").get("j").run()
+            if isinstance(result, errors.KvError)
         ]
-    assert carriers(cluster) == {transport}
+    assert transports_seen(cluster) == {transport}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_sync_transport_in_the_address_carries_all_calls(
+async def test_connect_sync_uses_the_transport_from_the_uri_for_all_rpcs(
     cluster: FakeCluster, transport: str
 ) -> None:
-    """One address serves both kinds of clients."""
 
     def put() -> None:
         with kvclient.connect_sync(f"{cluster.uri}&transport={transport}") as kv:
             kv.put("k", "v")
-            assert not [one for one in kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)]
+            assert not [
+                result for result in kv.batch().get("k").get("j").run() if isinstance(result, errors.KvError)
+            ]
 
     await asyncio.to_thread(put)
-    assert carriers(cluster) == {transport}
+    assert transports_seen(cluster) == {transport}
 
 
 @pytest.fixture
 def _proxies(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The environment names a proxy, as on most companies' machines, and no exceptions; nothing listens there."""
+    """Point all proxy variables at a closed port, and unset the variables that exempt hosts."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy", "all_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:1")
         monkeypatch.setenv(name.upper(), "http://127.0.0.1:1")
@@ -67,19 +70,16 @@ def _proxies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_proxies")
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_with_a_proxy_in_the_environment_goes_straight_to_the_node(
-    cluster: FakeCluster, transport: str
-) -> None:
-    """A proxy is for the web, and seldom lets anybody back into the private network where the nodes are."""
+async def test_connect_ignores_proxy_environment_variables(cluster: FakeCluster, transport: str) -> None:
+    """A web proxy can rarely reach the private network that the nodes are in."""
     async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
 
 
 @pytest.mark.usefixtures("_proxies")
-async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the_node(
+async def test_connect_sync_ignores_proxy_environment_variables(
     cluster: FakeCluster,
 ) -> None:
-    """The same on threads."""
 
     def put() -> None:
         with kvclient.connect_sync(cluster.uri) as kv:
@@ -89,10 +89,9 @@ async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_put_nobody_listening_certainly_did_not_happen(
+async def test_put_that_cannot_connect_fails_with_a_definite_error(
     transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The transport's own word that it could not connect makes a failed write definite."""
     async with (
         FakeCluster(nodes=2) as cluster,
         kvclient.connect(f"{cluster.uri}&transport={transport}") as kv,
@@ -112,8 +111,8 @@ async def test_put_nobody_listening_certainly_did_not_happen(
         assert caught.value.reason == "CONNECT_FAILED"
 
 
-def test_connect_sync_under_eventlet_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The event loops of two channels cannot share one native thread. The test stands in for eventlet's one function."""
+def test_connect_sync_rejects_a_process_patched_by_eventlet(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loops of two channels cannot share one native thread. The test fakes `eventlet.patcher`."""
     monkeypatch.setitem(
         sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda module: module == "thread")
     )
@@ -147,7 +146,7 @@ async def test_cancel_scope_absorbs_the_cancellation_of_its_call(
 
 
 async def test_exception_of_a_signal_handler_in_a_codec_reaches_the_caller(cluster: FakeCluster) -> None:
-    """grpcio 1.86.1 turns it into an error of the call, so that a time limit would be lost."""
+    """grpcio 1.86.1 turns the exception into an RPC error, which would swallow a signal-based time limit."""
 
     def interrupt(_: bytes) -> None:
         raise TimeoutError

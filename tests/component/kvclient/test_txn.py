@@ -1,4 +1,4 @@
-"""Transactions whose keys are known beforehand, over real gRPC against the fake cluster."""
+"""Tests `Txn`, the transaction with keys known in advance, over real gRPC against the fake cluster."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from kvcommon.hashing import anchor_key
 from tests.support.fake_cluster import CONFLICT, NO_LEADER, FakeCluster, Fault, parse_token
 
 
-async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient.AsyncClient) -> None:
-    """Each kind of result stands where its operation stood; reads see the state before the writes."""
+async def test_txn_runs_then_branch_and_returns_results_in_order(kv: kvclient.AsyncClient) -> None:
+    """Reads see the state before the transaction's writes."""
     written = await kv.put("stock/1", "3")
     await kv.put("old", "x")
     txn = (
@@ -44,8 +44,7 @@ async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient
     assert await kv.get("old") is None
 
 
-async def test_txn_a_comparison_fails_takes_else(kv: kvclient.AsyncClient) -> None:
-    """That is a result, not an error."""
+async def test_txn_runs_else_branch_if_a_comparison_fails(kv: kvclient.AsyncClient) -> None:
     result = (
         await kv.txn()
         .if_(Key("a").exists(), Key("b").absent())
@@ -60,10 +59,10 @@ async def test_txn_a_comparison_fails_takes_else(kv: kvclient.AsyncClient) -> No
 
 
 @pytest.mark.parametrize("name", [f"key-{number}" for number in range(8)])
-async def test_txn_goes_to_the_leader_of_its_anchor(
+async def test_txn_goes_to_the_leader_of_its_anchor_shard(
     cluster: FakeCluster, kv: kvclient.AsyncClient, name: str
 ) -> None:
-    """Without forwarding it still arrives, with one call."""
+    """Forwarding is off, so a request to another node would cost an extra RPC."""
     cluster.forwards = False
     await (
         kv.txn()
@@ -77,10 +76,10 @@ async def test_txn_goes_to_the_leader_of_its_anchor(
     assert anchor_key(request) == name.encode()
 
 
-async def test_txn_read_only_carries_no_id_and_is_repeated_like_a_read(
+async def test_read_only_txn_has_no_request_id_and_is_retried_like_a_read(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """It has nothing to execute once: a lost answer costs only time; a write in a branch that is not taken makes it a write."""
+    """A write in either branch gives the transaction a request id, even if that branch does not run."""
     cluster.leader_of("a").faults.append(Fault(lose_answer=True))
     result = await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Range(prefix="a")).commit()
     assert result.results == (None,)
@@ -90,8 +89,7 @@ async def test_txn_read_only_carries_no_id_and_is_repeated_like_a_read(
     assert cluster.request_ids[-1] is not None
 
 
-async def test_txn_conflict_is_told_and_not_repeated(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """Whoever lost decides whether to try again."""
+async def test_txn_conflict_is_raised_and_not_retried(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     cluster.leader_of("a").refusals.append((lambda kind, key: kind == "txn", CONFLICT))
     with pytest.raises(errors.Conflict) as caught:
         await kv.txn().then(Put("a", "1")).commit()
@@ -100,16 +98,15 @@ async def test_txn_conflict_is_told_and_not_repeated(cluster: FakeCluster, kv: k
     assert cluster.calls("Txn") == 1
 
 
-async def test_txn_no_leader_is_retried(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
-    """Definite refusals that pass are retried, as for any operation."""
+async def test_txn_is_retried_after_no_leader(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: kind == "txn", NO_LEADER))
     assert (await kv.txn().then(Put("a", "1")).commit()).succeeded
     assert cluster.calls("Txn") > 1
 
 
-async def test_txn_never_leaves_in_a_batch() -> None:
-    """While both slots of the node are taken, a transaction goes out by itself."""
+async def test_txn_is_never_batched() -> None:
+    """The transaction is sent even while both RPC slots of the node are in use."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
         node = cluster.nodes["n1"]
         event = asyncio.Event()
@@ -123,10 +120,10 @@ async def test_txn_never_leaves_in_a_batch() -> None:
         assert node.batch_sizes == []
 
 
-async def test_txn_of_a_session_sends_its_token_and_takes_the_one_that_covers_all(
+async def test_session_txn_sends_its_token_and_receives_one_that_covers_all_shards(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """Every shard's part is seen by the session's next reads, from replicas that lag, too."""
+    """The session's later reads see the writes on every shard, although the followers lag."""
     keys = [f"k{number}" for number in range(8)]
     for node in cluster.nodes.values():
         node.lag = {shard.number: 0 for shard in cluster.shards if cluster.leaders[shard.number] != node.name}
@@ -142,10 +139,10 @@ async def test_txn_of_a_session_sends_its_token_and_takes_the_one_that_covers_al
         assert await session.get(key) is not None
 
 
-async def test_txn_too_large_or_writing_a_key_twice_is_refused_before_it_is_sent(
+async def test_txn_that_is_too_large_or_writes_a_key_twice_is_not_sent(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
-    """128 comparisons and operations are the protocol's limit; both branches may write the same key."""
+    """The protocol allows 128 comparisons and operations in total. Both branches may write the same key."""
     largest = kv.txn().if_(*(Key(f"c{number}").absent() for number in range(64)))
     largest.then(*(Put(f"k{number}", "") for number in range(64)))
     assert (await largest.commit()).succeeded
@@ -169,8 +166,9 @@ async def test_txn_too_large_or_writing_a_key_twice_is_refused_before_it_is_sent
     await kv.txn().then(Put("k", "1"), Get("k")).else_(Delete("k")).commit()
 
 
-async def test_txn_runs_once_and_takes_only_its_parts(kv: kvclient.AsyncClient) -> None:
-    """Misuse names what is wrong."""
+async def test_txn_commits_only_once_and_rejects_arguments_of_the_wrong_type(
+    kv: kvclient.AsyncClient,
+) -> None:
     txn = kv.txn().then(Put("k", "1"))
     await txn.commit()
     with pytest.raises(errors.InvalidArgument, match="build a new transaction"):

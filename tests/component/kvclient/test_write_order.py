@@ -1,4 +1,4 @@
-"""The last write of a key wins in `put_many` and in a batch: the SDK against the fake cluster."""
+"""Tests that the last write of a key wins in `put_many` and in a batch."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from tests.support.fake_cluster import NO_LEADER, NO_SPACE, FakeCluster
 
 
 def refuse_once(cluster: FakeCluster, key: bytes, refusal: Any) -> None:
-    """Make the leader of `key` refuse the next operation on it."""
+    """Make the cluster reject the next operation on `key`."""
     once = [True]
     for node in cluster.nodes.values():
-        node.refusals.append((lambda kind, asked: asked == key and bool(once) and once.pop(), refusal))
+        node.refusals.append(
+            (lambda kind, requested: requested == key and bool(once) and once.pop(), refusal)
+        )
 
 
 @pytest.mark.parametrize("in_session", [False, True])
 async def test_put_many_keeps_the_last_value_when_a_write_is_retried(
     cluster: FakeCluster, kv: AsyncClient, in_session: bool
 ) -> None:
-    """Text and bytes spell the same key, and every item counts."""
+    """A str and its UTF-8 bytes are the same key. The returned count includes overwritten items."""
     refuse_once(cluster, b"k", NO_LEADER)
     target = kv.session() if in_session else kv
     assert await target.put_many([("k", "old"), ("other", "1"), (b"k", "new")]) == 3
@@ -31,7 +33,7 @@ async def test_put_many_keeps_the_last_value_when_a_write_is_retried(
 async def test_put_many_position_is_the_first_item_of_the_key_that_failed(
     cluster: FakeCluster, kv: AsyncClient
 ) -> None:
-    """The earlier value of that key was not written either. Resuming at the position gives the last values."""
+    """The earlier value of that key is not written either. Resuming there writes the final values."""
     items = [("a", "1"), ("a", "2"), ("b", "1"), ("c", "1"), ("a", "3"), ("b", "2")]
     refuse_once(cluster, b"b", NO_SPACE)
     with pytest.raises(errors.NoSpace) as caught:
@@ -54,6 +56,6 @@ async def test_batch_applies_the_writes_of_a_key_in_order_when_one_is_retried(
 
 
 async def test_batch_sends_increments_of_one_key_together(cluster: FakeCluster, kv: AsyncClient) -> None:
-    """Their sum does not depend on the order, so they cost one round trip."""
+    """The sum does not depend on the order of the increments, so they share one RPC."""
     await kv.batch().increment("n").increment("n").increment("n").run()
     assert [size for node in cluster.nodes.values() for size in node.batch_sizes] == [3]

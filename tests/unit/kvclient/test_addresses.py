@@ -1,4 +1,4 @@
-"""Addresses of nodes: one grammar for whoever writes them."""
+"""Tests that the server, the SDK and kvctl parse node addresses with the same grammar."""
 
 from __future__ import annotations
 
@@ -38,16 +38,15 @@ BAD = [
 
 
 @pytest.mark.parametrize("address", GOOD)
-def test_address_is_the_same_for_nodes_the_sdk_and_kvctl(address: str) -> None:
-    """As Docker, Kubernetes and people write them."""
+def test_valid_address_is_accepted_by_server_sdk_and_kvctl(address: str) -> None:
+    """The addresses include the forms that Docker and Kubernetes use."""
     assert TypeAdapter(Address).validate_python(address) == address
     assert parse_uri(f"kv://{address}").endpoints == (address,)
     assert parse_endpoints(address, "--endpoints") == [address]
 
 
 @pytest.mark.parametrize("text", BAD)
-def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
-    """In the same words."""
+def test_invalid_address_gets_the_same_message_from_server_sdk_and_kvctl(text: str) -> None:
     with pytest.raises(InvalidAddress) as caught:
         host_and_port(text)
     with pytest.raises(ValidationError, match=re.escape(str(caught.value))):
@@ -63,7 +62,7 @@ def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("http://127.0.0.1:7401", "is a web address, but nodes use gRPC; write 127.0.0.1:7401"),
         ("https://db.example.com/kv", "is a web address, but nodes use gRPC; write db.example.com:7401"),
@@ -82,17 +81,18 @@ def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
         ("a:1 b:2;c:3", "is more than one address; separate addresses with commas; write a:1,b:2,c:3"),
     ],
 )
-def test_wrong_address_says_what_is_wrong_and_what_to_write(text: str, said: str) -> None:
-    """Before anything is connected; what to write instead is an address itself."""
+def test_invalid_address_error_explains_the_problem_and_suggests_a_valid_address(
+    text: str, message: str
+) -> None:
     with pytest.raises(InvalidAddress) as caught:
         host_and_port(text)
-    assert str(caught.value).endswith(said)
+    assert str(caught.value).endswith(message)
     for instead in caught.value.instead.removeprefix("write ").split(","):
         assert host_and_port(instead) == instead
 
 
-def test_zone_is_compared_in_one_form_and_survives_as_a_target() -> None:
-    """An interface's name may begin like an escaped byte: %ca."""
+def test_ipv6_zone_is_normalized_and_escaped_in_the_grpc_target() -> None:
+    """An interface name can look like a percent-encoded byte, such as %ca."""
     assert host_and_port("[fe80::1%25cali12]:07401") == "[fe80::1%cali12]:7401"
     assert as_target("[fe80::1%cali12]:7401") == "[fe80::1%25cali12]:7401"
     assert addresses.parse(as_target("[fe80::1%cali12]:7401")).host == "fe80::1%cali12"

@@ -1,4 +1,4 @@
-"""Comparisons and operations: what they encode, and that misuse does not pass silently."""
+"""Tests how the comparisons and operations of a transaction are validated and encoded."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ from kvclient._txn_encoding import encode_compare, encode_operation
     ],
     ids=repr,
 )
-def test_compare_each_expression_encodes_what_it_says(compare: Compare, encoded: kv_pb2.Compare) -> None:
-    """Key, operator, and operand of the right kind, 0 and empty ones too."""
+def test_comparison_encodes_its_key_operator_and_operand(compare: Compare, encoded: kv_pb2.Compare) -> None:
+    """The operand is set even if it is 0 or empty."""
     assert encode_compare(compare) == encoded
     assert encode_compare(compare).WhichOneof("operand") is not None
 
@@ -77,15 +77,17 @@ def test_compare_each_expression_encodes_what_it_says(compare: Compare, encoded:
         (lambda: Range(prefix="p", keys_only="yes"), "keys_only"),  # type: ignore[arg-type]
     ],
 )
-def test_expression_misuse_is_an_invalid_argument_at_once(misuse: Callable[[], Any], field: str) -> None:
-    """What would be a silent True, or an error of the server later, is an error where it is written."""
+def test_misused_expression_raises_invalid_argument_immediately(
+    misuse: Callable[[], Any], field: str
+) -> None:
+    """Otherwise the expression would silently evaluate to True, or fail later on the server."""
     with pytest.raises(errors.InvalidArgument) as caught:
         misuse()
     assert caught.value.field == field
 
 
-def test_operations_encode_only_what_the_transaction_does_not_decide() -> None:
-    """No consistency, revision or acks in them; text is UTF-8; the same operation encodes the same again."""
+def test_operations_encode_without_consistency_revision_or_acks() -> None:
+    """Text is encoded as UTF-8, so it equals the same bytes."""
     put = Put("k", "\u00fc")
     assert encode_operation(put) == kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"\xc3\xbc"))
     assert put == Put(b"k", b"\xc3\xbc")
@@ -98,10 +100,10 @@ def test_operations_encode_only_what_the_transaction_does_not_decide() -> None:
     assert Range(prefix="").prefix == b""
 
 
-def test_operations_and_comparisons_cannot_be_changed() -> None:
-    """They can be shared between transactions."""
-    for one in (Put("k", "v"), Get("k"), Delete("k"), Key("k").exists()):
+def test_operations_and_comparisons_are_immutable() -> None:
+    """Immutability lets transactions share them."""
+    for expression in (Put("k", "v"), Get("k"), Delete("k"), Key("k").exists()):
         with pytest.raises(AttributeError):
-            one.key = b"other"
+            expression.key = b"other"
     with pytest.raises(AttributeError):
         Range(prefix="p").prefix = b"other"  # type: ignore[misc]

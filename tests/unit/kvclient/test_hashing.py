@@ -1,4 +1,4 @@
-"""Key to shard."""
+"""Tests the mapping from keys to shards, and the choice of a transaction's anchor key."""
 
 from __future__ import annotations
 
@@ -33,28 +33,26 @@ KEYS = st.lists(st.sampled_from([b"{", b"}", b"a", b"b", b"\xff", b"user"]), max
         (b"{}", b"{}"),
     ],
 )
-def test_hashed_part_examples_of_the_redis_rule(key: bytes, part: bytes) -> None:
-    """The examples of the Redis Cluster specification, and the corners around them."""
+def test_hashed_part_follows_the_redis_hash_tag_rule(key: bytes, part: bytes) -> None:
+    """The cases are the examples of the Redis Cluster specification and some edge cases."""
     assert hashed_part(key) == part
 
 
 @given(KEYS)
-def test_hashed_part_any_key_agrees_with_a_regular_expression(key: bytes) -> None:
-    """The rule, written down a second time in another way, gives the same bytes."""
+def test_hashed_part_agrees_with_a_regular_expression(key: bytes) -> None:
     found = re.match(rb"[^{]*\{([^}]+)\}", key)
     assert hashed_part(key) == (found.group(1) if found else key)
 
 
 @given(KEYS, st.integers(1, 1024))
-def test_shard_of_any_key_is_in_range_and_decided_by_its_tag(key: bytes, shards: int) -> None:
-    """A shard exists, and all keys with the same tag share it."""
+def test_shard_is_in_range_and_depends_only_on_the_hash_tag(key: bytes, shards: int) -> None:
     shard = shard_of(key, shards)
     assert 0 <= shard < shards
     assert shard == xxhash.xxh3_64(hashed_part(key), seed=0).intdigest() % shards
 
 
-def test_shard_of_known_keys_never_changes() -> None:
-    """Placement is on disk: these numbers must stay for ever."""
+def test_shards_of_known_keys_never_change() -> None:
+    """Data on disk is placed by this hash, so these values must never change."""
     keys = (b"a", b"b", b"greeting", b"{user1000}.following", b"user1000")
     assert [shard_of(key, 1000) for key in keys] == [719, 615, 425, 708, 708]
     assert xxhash.xxh3_64_intdigest(b"") == 0x2D06800538D394C2
@@ -72,10 +70,10 @@ def test_shard_of_known_keys_never_changes() -> None:
         ([], [], [], b""),
     ],
 )
-def test_anchor_key_each_shape_of_transaction_has_the_first_key_that_matters(
+def test_anchor_key_is_chosen_by_precedence(
     then: list[Operation], otherwise: list[Operation], compared: list[str], anchor: bytes
 ) -> None:
-    """Writes before comparisons before reads before ranges; `then` before `else`."""
+    """The order is writes, comparisons, reads, ranges. Within each, `then` comes before `else`."""
     request = kv_pb2.TxnRequest(
         compare=[encode_compare(Key(key).exists()) for key in compared],
         then=[encode_operation(operation) for operation in then],
@@ -84,8 +82,8 @@ def test_anchor_key_each_shape_of_transaction_has_the_first_key_that_matters(
     assert anchor_key(request) == anchor
 
 
-def test_anchor_key_key_given_as_text_is_the_same_key() -> None:
-    """Terminals write `key_text`; the anchor does not depend on whether it was translated already."""
+def test_anchor_key_is_the_same_for_text_and_bytes_fields() -> None:
+    """Command-line tools send `key_text`, which may or may not have been converted to `key` yet."""
     request = kv_pb2.TxnRequest(then=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key_text="\u00fc"))])
     assert anchor_key(request) == "\u00fc".encode()
     assert anchor_key(kv_pb2.TxnRequest(compare=[kv_pb2.Compare(key_text="c")])) == b"c"

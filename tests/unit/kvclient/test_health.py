@@ -1,4 +1,4 @@
-"""Health and nearness of nodes."""
+"""Tests how the client tracks the latency and reachability of nodes."""
 
 from __future__ import annotations
 
@@ -8,8 +8,7 @@ from collections import Counter
 from kvclient._health import Health
 
 
-def test_nearest_some_measured_prefers_the_fastest_and_explores_lightly() -> None:
-    """Almost all choices go to the lowest smoothed latency, a few elsewhere."""
+def test_nearest_prefers_the_fastest_node_and_sometimes_explores_others() -> None:
     health = Health(random.Random(1))
     for node, latency in (("a", 0.003), ("b", 0.001), ("c", 0.002)):
         health.of(node).on_latency(latency)
@@ -19,8 +18,7 @@ def test_nearest_some_measured_prefers_the_fastest_and_explores_lightly() -> Non
     assert chosen["c"] > 0
 
 
-def test_nearest_node_that_became_slow_is_left() -> None:
-    """The average follows what is measured now."""
+def test_nearest_switches_away_from_a_node_that_became_slow() -> None:
     health = Health(random.Random(1))
     health.of("a").on_latency(0.001)
     health.of("b").on_latency(0.002)
@@ -29,8 +27,8 @@ def test_nearest_node_that_became_slow_is_left() -> None:
     assert Counter(health.nearest(("a", "b"), 0.0) for _ in range(100)).most_common(1)[0][0] == "b"
 
 
-def test_nearest_failed_node_gets_nothing_until_it_says_that_it_is_back() -> None:
-    """No operation is spent on finding out, however long it takes: who chooses is told, once, whom to ask."""
+def test_failed_node_is_not_chosen_until_a_probe_succeeds() -> None:
+    """No operation is used as a probe. `take_due` returns the node once when its probe is due."""
     health = Health(random.Random(1))
     health.on_failure("a", 0.0)
     assert {health.nearest(("a", "b"), 0.05) for _ in range(200)} == {"b"}
@@ -43,9 +41,8 @@ def test_nearest_failed_node_gets_nothing_until_it_says_that_it_is_back() -> Non
     assert "a" in {health.nearest(("a", "b"), 0.2) for _ in range(200)}
 
 
-def test_on_failure_many_at_once_count_as_one_then_the_back_off_doubles_to_two_seconds() -> None:
-    """A broken connection with a hundred operations is one failure. Lasting trouble is asked about less and less, also where a
-    node says that it is well and then fails again; an operation that it answers forgives it."""
+def test_concurrent_failures_count_once_and_probe_backoff_doubles_to_two_seconds() -> None:
+    """A successful probe does not reset the backoff. Only a response to an operation does."""
     health = Health(random.Random(1))
     for _ in range(100):
         health.on_failure("a", 0.0)
@@ -61,8 +58,8 @@ def test_on_failure_many_at_once_count_as_one_then_the_back_off_doubles_to_two_s
     assert health.of("a").probe_at < 0.2
 
 
-def test_nearest_none_usable_leaves_the_one_that_is_due_first() -> None:
-    """There is always a choice; the node that just failed is the last one."""
+def test_next_to_probe_picks_the_node_due_first_when_none_is_usable() -> None:
+    """The node that has just failed is the last choice."""
     health = Health(random.Random(1))
     health.on_failure("b", 0.0)
     health.on_failure("a", 1.0)

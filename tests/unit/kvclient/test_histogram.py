@@ -1,4 +1,4 @@
-"""The shared histogram: buckets without gaps, percentiles within a 32nd, and addition that loses nothing."""
+"""Tests the latency histogram: contiguous buckets, percentiles within 1/32, and lossless merging."""
 
 from __future__ import annotations
 
@@ -21,15 +21,13 @@ def histogram_of(values: list[int]) -> Histogram:
 
 
 @given(st.integers(min_value=0, max_value=VALUE_US_MAX))
-def test_buckets_of_any_value_hold_it_and_are_narrow(value: int) -> None:
-    """The value is within its bucket, which is at most a 32nd of it wide."""
+def test_bucket_contains_its_value_and_is_at_most_a_32nd_as_wide(value: int) -> None:
     (bucket,) = histogram_of([value]).counts
     assert lower_bound(bucket) <= value < lower_bound(bucket + 1)
     assert lower_bound(bucket + 1) - lower_bound(bucket) <= max(1, value / 32)
 
 
-def test_bucket_bounds_of_all_numbers_grow_without_gaps() -> None:
-    """Each bucket begins where the one before ends: the next number is another bucket."""
+def test_buckets_are_contiguous() -> None:
     bounds = [lower_bound(bucket) for bucket in range(1000)]
     assert bounds == sorted(set(bounds))
     for bucket in range(1, 1000):
@@ -37,8 +35,7 @@ def test_bucket_bounds_of_all_numbers_grow_without_gaps() -> None:
 
 
 @pytest.mark.parametrize("percent", [0, 50, 95, 99, 99.9, 100])
-def test_percentiles_of_a_long_tail_are_within_a_32nd_of_the_sorted_list(percent: float) -> None:
-    """Against the exact answer."""
+def test_percentiles_are_within_a_32nd_of_the_exact_value(percent: float) -> None:
     rng = random.Random(7)
     values = sorted(int(rng.lognormvariate(8, 1.5)) for _ in range(5_000))
     exact = values[rank(len(values), percent) - 1]
@@ -59,13 +56,12 @@ def test_percentiles_of_a_long_tail_are_within_a_32nd_of_the_sorted_list(percent
     ],
 )
 def test_rank_of_a_percentile_is_rounded_up(count: int, percent: float, expected: int) -> None:
-    """The value that so many percent do not exceed, never one below it; a rounding error does not make it the next one."""
+    """A floating-point error must not raise an exact rank to the next one."""
     assert rank(count, percent) == expected
 
 
 @given(durations, durations)
-def test_merged_of_two_is_the_histogram_of_both(one: list[int], other: list[int]) -> None:
-    """Nothing is lost or counted twice, over the wire too; and the difference gives the second back."""
+def test_merging_subtracting_and_serializing_histograms_is_lossless(one: list[int], other: list[int]) -> None:
     both = histogram_of(one + other)
     first = histogram_of(one)
     second = histogram_of(other)
@@ -77,13 +73,12 @@ def test_merged_of_two_is_the_histogram_of_both(one: list[int], other: list[int]
 
 @given(durations)
 def test_cumulative_at_a_bucket_bound_is_exact(values: list[int]) -> None:
-    """Bounds that are bucket bounds lose nothing; the last one has all."""
     bounds = [63, 127, 1023, VALUE_US_MAX]
     expected = [sum(value <= bound for value in values) for bound in bounds]
     assert list(histogram_of(values).cumulative(bounds)) == expected
 
 
-def test_record_of_a_negative_duration_counts_as_nothing() -> None:
-    """Clocks of two processes differ: a duration between them may seem negative."""
+def test_negative_duration_is_recorded_as_zero() -> None:
+    """A duration between two processes can be negative because their clocks differ."""
     histogram = histogram_of([-5])
     assert (histogram.count, histogram.min_us, histogram.sum_us) == (1, 0, 0)

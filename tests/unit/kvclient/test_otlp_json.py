@@ -1,4 +1,4 @@
-"""Spans as OTLP JSON lines: readable by what reads the OpenTelemetry Collector's files."""
+"""Tests the export of spans as OTLP JSON lines, the file format of the OpenTelemetry Collector."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def recorded() -> list[ReadableSpan]:
     return list(memory.get_finished_spans())
 
 
-def test_encode_of_spans_parses_as_otlp() -> None:
-    """Every field is one that OTLP knows, with the value it had, ids in hex apart (protobuf's own JSON has base64)."""
+def test_encoded_spans_parse_as_otlp() -> None:
+    """The ids are checked separately, because OTLP uses hex where protobuf's JSON uses base64."""
     spans = recorded()
     document = encode(spans)
     (resource,) = document["resourceSpans"]
@@ -68,8 +68,7 @@ def test_encode_of_spans_parses_as_otlp() -> None:
     assert first.links[0].attributes[0].key == "why"
 
 
-def test_exporter_given_batches_appends_a_line_for_each(tmp_path: Path) -> None:
-    """A file that exists is continued."""
+def test_exporter_appends_one_line_per_batch_to_an_existing_file(tmp_path: Path) -> None:
     path = tmp_path / "spans.jsonl"
     for _ in range(2):
         exporter = JsonLinesExporter(path)
@@ -80,14 +79,14 @@ def test_exporter_given_batches_appends_a_line_for_each(tmp_path: Path) -> None:
 
 
 def test_exporter_that_cannot_write_reports_failure(tmp_path: Path) -> None:
-    """Lost spans are a failure for the SDK to count, never an exception in its thread."""
+    """The exporter must not raise in the OpenTelemetry SDK's thread."""
     exporter = JsonLinesExporter(tmp_path / "spans.jsonl")
     exporter.shutdown()
     assert exporter.export(recorded()) is SpanExportResult.FAILURE
 
 
-def test_file_that_would_grow_too_large_moves_aside_and_the_oldest_goes(tmp_path: Path) -> None:
-    """No file is larger than the bound, as many stay as wanted, and no line is torn or lost between them."""
+def test_exporter_rotates_at_the_size_limit_and_deletes_the_oldest_file(tmp_path: Path) -> None:
+    """Rotation never splits a line."""
     path = tmp_path / "spans.jsonl"
     spans = recorded()
     exporter = JsonLinesExporter(path, size_bytes_max=5_000, kept=2)
@@ -100,8 +99,8 @@ def test_file_that_would_grow_too_large_moves_aside_and_the_oldest_goes(tmp_path
     assert all(json.loads(line)["resourceSpans"] for file in files for line in file.read_text().splitlines())
 
 
-def test_file_that_could_not_be_moved_aside_is_written_again_when_it_can(tmp_path: Path) -> None:
-    """An obstacle costs the spans of its time, not those of the rest of the process's life."""
+def test_exporter_recovers_after_a_failed_rotation(tmp_path: Path) -> None:
+    """Spans are lost only while the rotation keeps failing."""
     path = tmp_path / "spans.jsonl"
     spans = recorded()
     exporter = JsonLinesExporter(path, size_bytes_max=1_000, kept=1)
@@ -116,8 +115,8 @@ def test_file_that_could_not_be_moved_aside_is_written_again_when_it_can(tmp_pat
     assert [len(file.read_text().splitlines()) for file in (path, obstacle)] == [1, 1]
 
 
-def test_line_that_a_full_disk_tears_is_not_there(tmp_path: Path) -> None:
-    """What was written before stays, what comes after begins on a line of its own."""
+def test_partial_line_is_removed_when_the_disk_is_full(tmp_path: Path) -> None:
+    """Earlier lines are kept, and the next export starts on a new line."""
     path = tmp_path / "spans.jsonl"
     spans = recorded()
     exporter = JsonLinesExporter(path)

@@ -1,4 +1,4 @@
-"""When to try again."""
+"""Tests the retry policy: which errors are retried, the backoff, and the final error."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvcommon.status import CONNECT_FAILED, CONNECTION_LOST, unknown
 
 LOST = errors.Unavailable("gone", reason=CONNECTION_LOST)
 
-# error, retried as a read, or as a write that executes once, and as a write without an id
+# Columns: error, whether a read or a write with a request id is retried, whether another write is retried.
 TABLE = [
     (errors.NoLeader("x"), True, True),
     (errors.NotLeader("x"), True, True),
@@ -49,10 +49,10 @@ TABLE = [
 @pytest.mark.parametrize(
     ("error", "repeatable", "other"), TABLE, ids=lambda value: getattr(value, "reason", None)
 )
-def test_may_retry_each_error_what_executes_once_freely_other_writes_only_what_is_definite(
+def test_may_retry_depends_on_the_error_and_on_whether_the_call_is_repeatable(
     error: errors.KvError, repeatable: bool, other: bool
 ) -> None:
-    """The whole table; and no write without an id is retried after an error that is not definite, whatever it is called."""
+    """A write without a request id is never retried after an error that is not definite."""
     assert may_retry(error, is_repeatable=True) is repeatable
     assert may_retry(error, is_repeatable=True, in_doubt=True) is (
         repeatable or isinstance(error, errors.Conflict)
@@ -63,31 +63,33 @@ def test_may_retry_each_error_what_executes_once_freely_other_writes_only_what_i
 
 
 @pytest.mark.parametrize("error", [error for error, _, _ in TABLE], ids=lambda error: error.reason)
-def test_final_error_attempt_in_doubt_only_what_the_server_decided_is_definite(error: errors.KvError) -> None:
-    """A definite failure after an attempt in doubt leaves the doubt; without one it is told as it is."""
+def test_final_error_after_attempt_in_doubt_is_definite_only_for_compare_failed(
+    error: errors.KvError,
+) -> None:
+    """Without an attempt in doubt, the error is returned unchanged."""
     error.definite = type(error).default_definite
     error.attempts = 3
     assert final_error(error, None, in_doubt=False) is error
-    told = final_error(error, None, in_doubt=True)
+    final = final_error(error, None, in_doubt=True)
     if isinstance(error, errors.CompareFailed) or not error.definite:
-        assert told is error
+        assert final is error
     else:
-        assert isinstance(told, errors.OutcomeUnknown)
-        assert (told.cause, told.definite, told.attempts) == (error, False, 3)
+        assert isinstance(final, errors.OutcomeUnknown)
+        assert (final.cause, final.definite, final.attempts) == (error, False, 3)
 
 
-def test_final_error_last_attempt_never_left_tells_the_one_before() -> None:
-    """What kept the operation from succeeding says more than that the time is over, also when it leaves a doubt."""
+def test_final_error_is_the_previous_error_if_the_last_attempt_was_never_sent() -> None:
+    """The previous error explains the failure better than the queue timeout does."""
     before = errors.NoLeader("x")
     late = errors.QueueTimeout("y")
     assert final_error(late, before, in_doubt=False) is before
-    told = final_error(late, before, in_doubt=True)
-    assert isinstance(told, errors.OutcomeUnknown)
-    assert told.cause is before
+    final = final_error(late, before, in_doubt=True)
+    assert isinstance(final, errors.OutcomeUnknown)
+    assert final.cause is before
 
 
-def test_pause_before_each_attempt_grows_with_jitter_and_is_bounded() -> None:
-    """From 20 ms, doubling, to 1 s; jitter over the upper half."""
+def test_backoff_grows_exponentially_with_jitter_up_to_a_limit() -> None:
+    """The backoff doubles from 20 ms to 1 s, with jitter over its upper half."""
     rng = random.Random(1)
     for attempt in range(2, 40):
         longest = min(1.0, 0.02 * 2 ** (attempt - 1))
@@ -95,13 +97,11 @@ def test_pause_before_each_attempt_grows_with_jitter_and_is_bounded() -> None:
         assert longest / 2 <= min(pauses) < max(pauses) <= longest
 
 
-def test_pause_before_server_asks_for_more_is_obeyed() -> None:
-    """RetryInfo is a lower bound."""
+def test_backoff_is_at_least_the_server_retry_delay() -> None:
     assert backoff_after(errors.Overloaded("x", retry_after=3.0), 1, random.Random(1)) >= 3.0
 
 
-def test_pause_before_first_redirect_is_none() -> None:
-    """A redirect, or a node that cannot be reached, is answered by going elsewhere at once; only the first time."""
+def test_no_backoff_after_a_first_redirect_or_connection_failure() -> None:
     for error in (
         errors.NotLeader("x"),
         errors.WrongShard("x"),
@@ -112,8 +112,8 @@ def test_pause_before_first_redirect_is_none() -> None:
         assert backoff_after(error, 2, random.Random(1)) > 0.0
 
 
-def test_attempt_share_repeatable_keeps_time_for_another_node_other_writes_take_all() -> None:
-    """Three attempts share the time of what may be repeated; a write that may not is never cut short."""
+def test_repeatable_call_splits_its_timeout_over_three_attempts() -> None:
+    """A write that cannot be repeated gets the whole timeout."""
     assert [attempt_share(attempt, is_repeatable=True) for attempt in (1, 2, 3, 9)] == [
         1 / 3,
         1 / 2,

@@ -1,4 +1,4 @@
-"""Which node an operation goes to."""
+"""Tests how the client chooses the node for an operation."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kvclient._routing import Router
 from kvclient.types import Consistency
 from kvcommon.hashing import KEY_HASH
 from kvcommon.status import CONNECTION_LOST, unknown
-from tests.support.fake_cluster import Unadventurous
+from tests.support.fake_cluster import ConstantRandom
 
 STRONG = get_call("k", Consistency.STRONG, None)
 EVENTUAL = get_call("k", Consistency.EVENTUAL, None)
@@ -23,7 +23,7 @@ WRITE = put_call("k", "v", Consistency.STRONG, None, None)
 def topology(
     leader: str = "n1", epoch: int = 1, term: int = 1, key_hash: str = KEY_HASH, directories: str = ""
 ) -> cluster_pb2.TopologyResponse:
-    """One shard on three of four nodes."""
+    """Return a cluster map with one shard that is replicated on three of four nodes."""
     response = cluster_pb2.TopologyResponse(epoch=epoch, key_hash=key_hash)
     for number in range(1, 5):
         response.members.add(
@@ -35,29 +35,28 @@ def topology(
 
 @pytest.fixture
 def router() -> Router:
-    """A router with a map, whose random choices never explore; all nodes have answered."""
-    made = Router(("h:1", "h:9"), Unadventurous())
-    made.load(topology(), 0.0)
+    """Return a router that has a cluster map, never explores, and has had a response from every node."""
+    result = Router(("h:1", "h:9"), ConstantRandom())
+    result.load(topology(), 0.0)
     for number in range(1, 5):
-        made.health.of(f"h:{number}").on_response()
-    return made
+        result.health.of(f"h:{number}").on_response()
+    return result
 
 
-def test_node_for_no_map_takes_any_endpoint() -> None:
-    """Before the first topology there are only the user's addresses."""
+def test_router_without_a_map_uses_a_seed_address() -> None:
     assert Router(("h:7",), random.Random(1)).node_for(STRONG, 0.0) == "h:7"
 
 
-def test_node_for_strong_goes_to_the_leader_others_to_the_nearest_replica(router: Router) -> None:
-    """The leader for strong operations; for the rest the replica with the lowest latency, never a node without the shard."""
+def test_strong_calls_go_to_the_leader_and_others_to_the_nearest_replica(router: Router) -> None:
+    """A node without a replica of the shard is not chosen, even if it has the lowest latency."""
     for address, latency in (("h:1", 0.2), ("h:2", 0.3), ("h:3", 0.1), ("h:4", 0.001)):
         router.health.of(address).on_latency(latency)
     assert router.node_for(STRONG, 0.0) == "h:1"
     assert router.node_for(EVENTUAL, 0.0) == "h:3"
 
 
-def test_node_for_leader_failed_takes_another_replica_then_the_leader_again(router: Router) -> None:
-    """Another replica forwards, or knows the new leader, until the old one says that it is back."""
+def test_failed_leader_is_avoided_until_a_probe_succeeds(router: Router) -> None:
+    """Meanwhile another replica forwards the call or reports the new leader."""
     assert (
         router.on_error(STRONG, "h:1", errors.Unavailable("gone", reason=CONNECTION_LOST), 0.0, 0.0) is True
     )
@@ -68,9 +67,9 @@ def test_node_for_leader_failed_takes_another_replica_then_the_leader_again(rout
     assert router.node_for(STRONG, 5.0) == "h:1"
 
 
-def test_node_for_addresses_only_heard_of_take_nothing_before_they_answered() -> None:
-    """Behind a forwarded port or a tunnel what nodes advertise leads nowhere: the given address does, and stays a way in."""
-    router = Router(("tunnel:1",), Unadventurous())
+def test_advertised_address_is_not_used_until_it_responds() -> None:
+    """Behind a tunnel the advertised addresses are unreachable, so the seed address remains a fallback."""
+    router = Router(("tunnel:1",), ConstantRandom())
     router.load(topology(), 0.0)
     assert router.node_for(STRONG, 0.0) == router.node_for(EVENTUAL, 0.0) == "tunnel:1"
     assert set(router.health.take_due(0.0, 1.0)) == {"h:1", "h:2", "h:3", "h:4"}
@@ -81,9 +80,9 @@ def test_node_for_addresses_only_heard_of_take_nothing_before_they_answered() ->
     assert router.node_for(STRONG, 0.0, "h:1") == "tunnel:1"
 
 
-def test_load_map_of_a_cluster_made_anew_replaces_that_of_the_old_one() -> None:
-    """Its epochs and terms begin again; what tells it apart is that no member has the data that it had."""
-    router = Router(("h:1",), Unadventurous())
+def test_map_of_a_recreated_cluster_replaces_the_old_map() -> None:
+    """The new cluster restarts its epochs and terms. It is recognized because all member uids are new."""
+    router = Router(("h:1",), ConstantRandom())
     router.load(topology(leader="n2", epoch=7, term=9, directories="old"), 0.0)
     assert router.load(topology(leader="n1", epoch=1, term=1, directories="old"), 0.0) is False
     assert router.load(topology(leader="n1", epoch=1, term=1, directories="new"), 0.0) is True
@@ -91,14 +90,12 @@ def test_load_map_of_a_cluster_made_anew_replaces_that_of_the_old_one() -> None:
     assert router.map.leaders == ["h:1"]
 
 
-def test_on_error_write_of_unknown_outcome_counts_by_its_cause(router: Router) -> None:
-    """A lost connection is held against the node also when a write suffered it."""
+def test_unknown_outcome_caused_by_a_lost_connection_marks_the_node_unusable(router: Router) -> None:
     router.on_error(WRITE, "h:1", unknown(errors.Unavailable("gone", reason=CONNECTION_LOST)), 0.0, 0.0)
     assert not router.health.is_usable("h:1", 0.01)
 
 
-def test_on_error_not_leader_with_a_hint_follows_it_without_one_forgets(router: Router) -> None:
-    """The redirect's address is used if it is a member's."""
+def test_not_leader_hint_is_followed_only_if_it_names_a_member(router: Router) -> None:
     router.on_error(STRONG, "h:1", errors.NotLeader("x", metadata={"leader": "h:3"}), 0.0, 0.0)
     assert router.node_for(STRONG, 0.0) == "h:3"
     router.on_error(STRONG, "h:3", errors.NotLeader("x", metadata={"leader": "stranger:1"}), 0.0, 0.0)
@@ -107,16 +104,16 @@ def test_on_error_not_leader_with_a_hint_follows_it_without_one_forgets(router: 
     assert router.node_for(STRONG, 0.0, "h:3") in ("h:1", "h:2")
 
 
-def test_on_error_hurried_caller_is_not_held_against_the_node(router: Router) -> None:
-    """A time-out after a few milliseconds says nothing about the node, one after a second does."""
+def test_short_timeout_does_not_mark_the_node_unusable(router: Router) -> None:
+    """A timeout after 10 ms is no evidence that the node has failed, but one after a second is."""
     assert router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 0.0, 0.01) is False
     assert router.health.is_usable("h:1", 0.0)
     assert router.on_error(STRONG, "h:1", errors.DeadlineExceeded("x"), 0.0, 1.0) is True
     assert not router.health.is_usable("h:1", 0.0)
 
 
-def test_on_served_answers_teach_the_leader(router: Router) -> None:
-    """A leader that served is the leader; one that served as a follower no longer is; a stranger asks for a new map."""
+def test_responses_update_the_cached_leader(router: Router) -> None:
+    """A response from a former leader or from an unknown node triggers a refresh of the cluster map."""
     assert router.on_served(kv_pb2.Served(node="n2", role=kv_pb2.ROLE_LEADER)) is False
     assert router.node_for(STRONG, 0.0) == "h:2"
     assert router.on_served(kv_pb2.Served(node="n2", role=kv_pb2.ROLE_FOLLOWER)) is True
@@ -125,8 +122,7 @@ def test_on_served_answers_teach_the_leader(router: Router) -> None:
     assert router.on_served(kv_pb2.Served(node="n9", role=kv_pb2.ROLE_LEADER)) is True
 
 
-def test_on_served_a_later_epoch_asks_for_a_new_map_and_costs_no_request(router: Router) -> None:
-    """Members have come or gone; whoever answered has served the request nevertheless."""
+def test_response_with_a_newer_epoch_triggers_a_map_refresh(router: Router) -> None:
     served = kv_pb2.Served(shard=0, node="n1", role=kv_pb2.ROLE_LEADER, epoch=1)
     assert not router.on_served(served)
     served.epoch = 2
@@ -135,8 +131,8 @@ def test_on_served_a_later_epoch_asks_for_a_new_map_and_costs_no_request(router:
     assert not router.on_served(served)
 
 
-def test_load_older_epoch_or_term_is_not_taken(router: Router) -> None:
-    """A node that lags behind does not put the map back."""
+def test_load_ignores_an_older_epoch_or_term(router: Router) -> None:
+    """A map from a lagging node must not replace newer information."""
     router.load(topology(leader="n2", epoch=2, term=5), 0.0)
     assert router.load(topology(leader="n1", epoch=1, term=9), 0.0) is False
     assert router.load(topology(leader="n1", epoch=2, term=4), 0.0) is True
@@ -145,16 +141,15 @@ def test_load_older_epoch_or_term_is_not_taken(router: Router) -> None:
     assert router.node_for(STRONG, 0.0) == "h:3"
 
 
-def test_load_member_that_is_down_is_avoided(router: Router) -> None:
-    """What the failure detector confirmed need not be found out by failing."""
+def test_member_reported_as_failed_is_avoided(router: Router) -> None:
     failed = topology(epoch=2)
     failed.members[2].state = message_pb2.NODE_STATE_FAILED
     router.load(failed, 0.0)
     assert not router.health.is_usable("h:3", 0.0)
 
 
-def test_load_successor_at_the_address_of_a_failed_member_is_used(router: Router) -> None:
-    """Both are members while a disk is replaced."""
+def test_replacement_at_the_address_of_a_failed_member_is_used(router: Router) -> None:
+    """Both nodes are members while a disk is being replaced."""
     replacing = topology(epoch=2)
     replacing.members[2].state = message_pb2.NODE_STATE_FAILED
     replacing.members.add(name="n3~2", address="h:3", state=message_pb2.NODE_STATE_ACTIVE)
@@ -162,7 +157,7 @@ def test_load_successor_at_the_address_of_a_failed_member_is_used(router: Router
     assert router.health.is_usable("h:3", 0.0)
 
 
-def test_load_unknown_key_hash_leaves_routing_to_the_nodes(router: Router) -> None:
-    """A client that cannot compute shards still works: any node takes any request."""
+def test_unknown_key_hash_leaves_routing_to_the_nodes(router: Router) -> None:
+    """A client that cannot compute shards still works, because any node accepts any request."""
     router.load(topology(epoch=2, key_hash="crc-99"), 0.0)
     assert router.node_for(STRONG, 0.0) in ("h:1", "h:2", "h:3", "h:4")

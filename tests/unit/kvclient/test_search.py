@@ -1,4 +1,4 @@
-"""The search for a first map: whom to ask, and when."""
+"""Tests the order and timing in which the client asks its seed addresses for the first cluster map."""
 
 from __future__ import annotations
 
@@ -11,56 +11,55 @@ from kvcommon.status import CONNECT_FAILED
 
 
 def refused() -> errors.Unavailable:
-    """Nobody listens."""
+    """Return the error for a refused connection."""
     return errors.Unavailable("connection refused", reason=CONNECT_FAILED, definite=True)
 
 
-def test_next_silent_address_delays_the_following_by_a_quarter_of_a_second() -> None:
-    """A host that swallows packets is not waited for; one that refuses is followed at once."""
-    search = SeedDiscovery(("a", "b", "c"), 2.0)
-    assert [search.next(0.0), search.next(0.0)] == ["a", None]
-    assert search.next_at() == STAGGER_S
-    assert search.next(STAGGER_S) == "b"
-    search.on_failure("b", refused(), 0.3)
-    assert search.next(0.3) == "c"
-    assert search.next(9.0) == "a"
+def test_unresponsive_address_delays_the_next_by_the_stagger_interval() -> None:
+    """After a refused connection, the next address is tried immediately."""
+    discovery = SeedDiscovery(("a", "b", "c"), 2.0)
+    assert [discovery.next(0.0), discovery.next(0.0)] == ["a", None]
+    assert discovery.next_at() == STAGGER_S
+    assert discovery.next(STAGGER_S) == "b"
+    discovery.on_failure("b", refused(), 0.3)
+    assert discovery.next(0.3) == "c"
+    assert discovery.next(9.0) == "a"
 
 
-def test_on_failure_of_all_is_a_round_then_a_pause_that_grows() -> None:
-    """Who has no patience leaves after a round; the others ask again, less and less often."""
-    search = SeedDiscovery(("a", "b"), 2.0)
+def test_backoff_grows_after_each_round_in_which_all_addresses_fail() -> None:
+    discovery = SeedDiscovery(("a", "b"), 2.0)
     now = 0.0
     pauses = []
     for rounds in range(1, 8):
         for node in ("a", "b"):
-            assert search.next(now) == node
-            search.on_failure(node, refused(), now)
-        assert search.rounds == rounds
-        assert search.next(now) is None
-        pauses.append(search.next_at() - now)
-        now = search.next_at()
+            assert discovery.next(now) == node
+            discovery.on_failure(node, refused(), now)
+        assert discovery.rounds == rounds
+        assert discovery.next(now) is None
+        pauses.append(discovery.next_at() - now)
+        now = discovery.next_at()
     assert pauses == pytest.approx([0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0])
 
 
-def test_failure_names_every_address_and_keeps_the_reason_that_all_have() -> None:
-    """One address: its own error. Several: what each of them said, or that it said nothing."""
-    search = SeedDiscovery(("a",), 2.0)
-    search.on_failure("a", refused(), 0.0)
-    assert search.failure().reason == CONNECT_FAILED
-    search = SeedDiscovery(("a", "b"), 2.0)
-    search.on_failure("a", refused(), 0.0)
-    assert (search.failure().reason, search.failure().message) == (
+def test_failure_names_every_address_and_keeps_a_common_reason() -> None:
+    """With a single address, the failure has the reason of that address's error."""
+    discovery = SeedDiscovery(("a",), 2.0)
+    discovery.on_failure("a", refused(), 0.0)
+    assert discovery.failure().reason == CONNECT_FAILED
+    discovery = SeedDiscovery(("a", "b"), 2.0)
+    discovery.on_failure("a", refused(), 0.0)
+    assert (discovery.failure().reason, discovery.failure().message) == (
         "UNAVAILABLE",
         "no node responds; a: connection refused; b",
     )
-    search.on_failure("b", refused(), 0.0)
-    assert search.failure().reason == CONNECT_FAILED
-    assert search.failure() is not search.failure()
+    discovery.on_failure("b", refused(), 0.0)
+    assert discovery.failure().reason == CONNECT_FAILED
+    assert discovery.failure() is not discovery.failure()
 
 
-def test_failure_that_will_not_change_ends_the_search() -> None:
-    """What is no kvnode will not become one."""
-    search = SeedDiscovery(("a", "b"), 2.0)
-    search.on_failure("a", errors.Unsupported("no such method", code=grpc.StatusCode.UNIMPLEMENTED), 0.0)
-    assert isinstance(search.permanent_error, errors.Unsupported)
-    assert isinstance(search.failure(), errors.Unsupported)
+def test_permanent_error_ends_discovery() -> None:
+    """Retrying cannot help if the server is not a kvnode server."""
+    discovery = SeedDiscovery(("a", "b"), 2.0)
+    discovery.on_failure("a", errors.Unsupported("no such method", code=grpc.StatusCode.UNIMPLEMENTED), 0.0)
+    assert isinstance(discovery.permanent_error, errors.Unsupported)
+    assert isinstance(discovery.failure(), errors.Unsupported)

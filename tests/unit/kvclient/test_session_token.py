@@ -1,4 +1,4 @@
-"""A session's token, without a network."""
+"""Tests how a session merges the tokens in its responses."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from kvclient._session import SessionToken
 from tests.support.fake_cluster import make_token, parse_token
 
 
-def test_session_token_one_after_the_other_sends_the_latest_as_it_is() -> None:
-    """Sequential callers never see the joining of tokens; an answer without a token changes nothing."""
+def test_sequential_responses_replace_the_token() -> None:
+    """A response without a token changes nothing."""
     token = SessionToken()
     for received in (b"t1", b"t2", b"", b"t2"):
         token.on_response(token.parts(), [received])
     assert token.current() == b"t2"
 
 
-def test_session_token_overlapping_answers_are_all_kept() -> None:
-    """Two operations that overlapped leave two tokens; the next one carries both and its answer replaces both."""
+def test_tokens_of_concurrent_responses_are_concatenated() -> None:
+    """The next request carries both tokens, and its response replaces both."""
     token = SessionToken(b"t0")
     sent = token.parts()
     token.on_response(sent, [b"a"])
@@ -29,16 +29,16 @@ def test_session_token_overlapping_answers_are_all_kept() -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3), st.integers(1, 50)), max_size=60))
-def test_session_token_any_overlap_covers_every_answer(steps: list[tuple[bool, int, int]]) -> None:
-    """With servers that merge what they are sent, the token always covers the highest index of every shard answered."""
+def test_token_covers_every_response_in_any_interleaving(steps: list[tuple[bool, int, int]]) -> None:
+    """The test's server merges the tokens that it receives, as a real node does."""
     token = SessionToken()
     seen = dict[int, int]()
-    under_way: list[tuple[tuple[bytes, ...], int, int]] = []
+    in_flight: list[tuple[tuple[bytes, ...], int, int]] = []
     for begins, shard, index in steps:
-        if begins or not under_way:
-            under_way.append((token.parts(), shard, index))
+        if begins or not in_flight:
+            in_flight.append((token.parts(), shard, index))
             continue
-        sent, shard, index = under_way.pop(index % len(under_way))
+        sent, shard, index = in_flight.pop(index % len(in_flight))
         merged, _ = parse_token(b"".join(sent))
         merged[shard] = max(index, merged.get(shard, 0))
         token.on_response(sent, [make_token(merged, [])])

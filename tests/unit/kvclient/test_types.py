@@ -1,4 +1,4 @@
-"""Public enumerations, and the truth values of results."""
+"""Tests the public enumerations and the truth values of results."""
 
 from __future__ import annotations
 
@@ -10,23 +10,21 @@ from kvclient._decoding import write_status_from
 
 
 @pytest.mark.parametrize("kind", [Consistency, WriteState, ReplicaRole, SupersededReason])
-def test_enumeration_members_print_their_names(
+def test_enum_members_format_as_their_names_and_keep_their_protocol_numbers(
     kind: type[Consistency | WriteState | ReplicaRole | SupersededReason],
 ) -> None:
-    """Text shows the name, however it is made; the number of the protocol is still there."""
     for member in kind:
         assert str(member) == f"{member}" == member.name
         assert f"{member:>20}" == member.name.rjust(20)
         assert kind(int(member)) is member
 
 
-def test_txn_result_as_a_truth_value_is_whether_it_succeeded() -> None:
-    """`if await kv.txn()….commit():` means what it says."""
+def test_txn_result_is_true_if_the_txn_succeeded() -> None:
     assert TxnResult(succeeded=True, results=(), transaction_id="", served=())
     assert not TxnResult(succeeded=False, results=(), transaction_id="", served=())
 
 
-def test_operation_result_is_false_if_the_write_was_superseded_or_is_unknown() -> None:
+def test_write_status_is_false_if_the_write_is_superseded_or_unknown() -> None:
     """A pending write is true, like the result of the eventual write itself."""
-    answers = [write_status_from(kv_pb2.OperationResponse(state=int(state))) for state in WriteState]
-    assert [answer.state.name for answer in answers if answer] == ["PENDING", "APPLIED", "SETTLED"]
+    statuses = [write_status_from(kv_pb2.OperationResponse(state=int(state))) for state in WriteState]
+    assert [status.state.name for status in statuses if status] == ["PENDING", "APPLIED", "SETTLED"]

@@ -1,4 +1,4 @@
-"""Cluster addresses."""
+"""Tests the parsing of `kv://` cluster URIs."""
 
 from __future__ import annotations
 
@@ -20,13 +20,12 @@ from kvclient.uri import ClusterUri, parse_uri
         ("kv://a:1?transport=grpcio", ClusterUri(("a:1",), transport="grpcio")),
     ],
 )
-def test_parse_uri_good_address_gives_its_parts(text: str, uri: ClusterUri) -> None:
-    """Hosts, ports and settings are read; the rest has defaults."""
+def test_parse_uri_returns_endpoints_and_options(text: str, uri: ClusterUri) -> None:
     assert parse_uri(text) == uri
 
 
-def test_parse_uri_without_its_scheme_says_the_whole_address() -> None:
-    """All its nodes, and nothing else that was in it."""
+def test_uri_without_kv_scheme_suggests_the_correct_uri() -> None:
+    """The suggestion keeps all endpoints and drops everything else."""
     with pytest.raises(InvalidArgument, match=r"write kv://127\.0\.0\.1:7401,b:7402 "):
         parse_uri("127.0.0.1:7401,b:7402")
     with pytest.raises(InvalidArgument, match="write kv://h:5432 "):
@@ -59,8 +58,7 @@ def test_parse_uri_without_its_scheme_says_the_whole_address() -> None:
         ("kv://a:1?time_out=3", "time_out"),
     ],
 )
-def test_parse_uri_wrong_address_names_the_part(text: Any, field: str) -> None:
-    """A mistake is an error that names what is wrong, not a default."""
+def test_invalid_uri_error_names_the_field(text: Any, field: str) -> None:
     with pytest.raises(InvalidArgument) as caught:
         parse_uri(text)
     assert caught.value.field == field
