@@ -151,7 +151,7 @@ STEPS = st.lists(
 )
 
 
-@given(steps=st.lists(STEPS, max_size=40))
+@given(steps=STEPS)
 @settings(max_examples=60, deadline=None)
 def test_ring_has_the_latest_events_in_order_after_any_schedule(steps: list[str]) -> None:
     """This checks the invariants of `kvnode.runtime.durable_ring` against a list."""

@@ -256,7 +256,7 @@ async def test_read_only_transaction_of_one_shard_sees_a_consistent_snapshot(
 async def test_read_only_transaction_stays_consistent_under_continuous_writes(
     harness: TwoPhaseHarness,
 ) -> None:
-    """After several lock-free attempts that disagree, the transaction falls back to taking locks."""
+    """Two keys in different shards are always written together, so every read must find them equal."""
     a = harness.key(0)
     b = harness.key(1)
     stopped = False
