@@ -1,4 +1,4 @@
-"""Steps that directed tests of several areas perform on a simulated cluster."""
+"""Helpers that the directed tests of several packages share."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ async def outcome(call: Awaitable[Any]) -> str:
 
 
 async def future_session(cluster: SimulatedCluster, revisions: int = 20) -> bytes:
-    """Write `KEY`, and return a session that has seen later revisions."""
+    """Write `KEY`, and return a session token that is `revisions` ahead of that write."""
     written = await cluster.stub("n1").Put(kv_pb2.PutRequest(key=KEY, value=b"old"), timeout=5)
     return session_ahead(written.served.session, revisions)
 
 
 async def advance(kv: AsyncClient) -> None:
-    """Write the entries for which a `future_session` waits."""
+    """Write enough entries for the shard to reach the revision of a default `future_session`."""
     for _ in range(20):
         await kv.put(KEY, "new")

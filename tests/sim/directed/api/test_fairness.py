@@ -1,4 +1,7 @@
-"""Invariants 15 and 21: one caller's waiting requests, renewals and watches leave room for the other callers."""
+"""Tests that one caller's waiting requests, renewals and watches cannot starve other callers.
+
+They cover invariants 15 and 21.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +37,16 @@ def _small_admission_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def waiting_get(cluster: SimulatedCluster) -> kv_pb2.GetRequest:
-    """Return a read that waits until `advance` is called."""
+    """Return a session read that blocks until `advance` is called."""
     return kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster))
 
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_waiting_reads_do_not_keep_writes_out(
+async def test_waiting_reads_do_not_starve_writes(
     cluster: SimulatedCluster, kv: AsyncClient, node: str
 ) -> None:
-    """This holds for single reads and batches, and also after a follower has forwarded them to the leader."""
+    """Single reads and batches wait, either on the leader or after a follower has forwarded them."""
     get = await waiting_get(cluster)
     stub = cluster.stub(node)
     calls = []
@@ -62,10 +65,10 @@ async def test_waiting_reads_do_not_keep_writes_out(
 
 
 @on_simulated_cluster()
-async def test_writes_that_wait_for_a_missing_replica_do_not_keep_others_out(
+async def test_writes_waiting_for_a_down_replica_do_not_starve_other_writes(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A write above the limit of waiting operations is stored already, so its error is not a definite one."""
+    """A write beyond the limit of waiting operations is already stored, so its error is not definite."""
     monkeypatch.setattr(limits, "PARKED_MAX", 12)
     cluster.nodes["n3"].kill()
     stub = cluster.stub("n1")
@@ -82,7 +85,6 @@ async def test_writes_that_wait_for_a_missing_replica_do_not_keep_others_out(
 
 
 def batch_of(*gets: kv_pb2.GetRequest) -> kv_pb2.BatchRequest:
-    """Return a batch of reads."""
     return kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(get=get) for get in gets])
 
 
@@ -92,10 +94,10 @@ def reasons(response: kv_pb2.BatchResponse) -> Counter[str]:
 
 
 @on_simulated_cluster(nodes=4)
-async def test_forwarded_session_reads_keep_no_other_request_from_the_peer(
+async def test_forwarded_session_reads_do_not_block_other_forwarded_requests(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More reads wait than may be forwarded. The node n4 has no replica, and the callers are anonymous."""
+    """The waiting reads outnumber the forwarding limit. n4 has no replica, and callers are anonymous."""
     monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 4)
     stub = cluster.stub("n4")
     batch = stub.Batch(batch_of(*1_024 * [await waiting_get(cluster)]), timeout=20)
@@ -108,10 +110,10 @@ async def test_forwarded_session_reads_keep_no_other_request_from_the_peer(
 
 
 @on_simulated_cluster()
-async def test_forwarded_reads_that_wait_for_a_turn_count_for_their_user(
+async def test_forwarded_reads_in_a_contention_queue_count_against_the_user_limit(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They do not count against the limit of forwards."""
+    """Reads that wait for a reservation do not count against the limit of forwarded requests."""
     monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 4)
     greedy = await Admin(cluster).add_user("greedy", write=[PREFIX])
     node = cluster.node("n2")
@@ -136,7 +138,10 @@ async def test_forwarded_reads_that_wait_for_a_turn_count_for_their_user(
 async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str, node: str
 ) -> None:
-    """The busy user gets the whole limit, the other one a sixteenth more, and an anonymous renewal passes."""
+    """The busy user gets the whole limit, and the other user gets a reserve of one sixteenth.
+
+    An anonymous lease renewal still succeeds.
+    """
     monkeypatch.setattr(limits, limit, 32)
     admin = Admin(cluster)
     tokens = [await admin.add_user(user, write=[PREFIX]) for user in ("busy", "modest")]
@@ -161,10 +166,10 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
 
 
 @on_simulated_cluster()
-async def test_forwards_queue_for_a_peer_and_a_user_with_few_skips_the_queue(
+async def test_forwarded_requests_queue_per_peer_and_a_light_user_skips_the_queue(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The batch has more writes than the leader admits at once. They wait for a lock, and none of them is rejected."""
+    """The batch has more writes than the leader admits at once. All wait for a lock, and none fails."""
     monkeypatch.setattr(limits, "FORWARDS_PER_PEER_MAX", 4)
     modest = await Admin(cluster).add_user("modest", write=[b""])
     local = cluster.node("n1").serving.local
@@ -180,7 +185,7 @@ async def test_forwards_queue_for_a_peer_and_a_user_with_few_skips_the_queue(
     assert reasons(await batch) == {"OK": 40}
 
 
-def test_reserves_end_at_twice_the_limit() -> None:
+def test_user_reserves_are_capped_at_twice_the_limit() -> None:
     """The bound holds for any number of users."""
     shared = limits.SharedLimit("things")
     for user in range(32):
@@ -191,19 +196,20 @@ def test_reserves_end_at_twice_the_limit() -> None:
     shared.acquire("another", 16)
 
 
-ORDINARY_WAY = 2 * limits.DEADLINE_S_MAX
-"""A call with this timeout does not take the fast path."""
+SLOW_PATH_TIMEOUT_S = 2 * limits.DEADLINE_S_MAX
+"""A timeout in seconds that is too long for the fast path."""
 LARGE = kv_pb2.GetRequest(key=PREFIX + b"large", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
 
 
 @pytest.mark.parametrize(
-    ("timeout", "consistency"), [(20, LARGE.consistency), (20, SESSION), (ORDINARY_WAY, LARGE.consistency)]
+    ("timeout", "consistency"),
+    [(20, LARGE.consistency), (20, SESSION), (SLOW_PATH_TIMEOUT_S, LARGE.consistency)],
 )
 @on_simulated_cluster()
-async def test_waiting_batch_keeps_no_more_results_than_it_may_answer(
+async def test_waiting_batch_buffers_no_more_than_the_response_size_limit(
     cluster: SimulatedCluster, kv: AsyncClient, timeout: float, consistency: kv_pb2.Consistency
 ) -> None:
-    """The results that do not fit are dropped when they arrive."""
+    """The node drops results that do not fit in the response as soon as they arrive."""
     await kv.put(LARGE.key, bytes(1_000_000))
     gets = 40 * [kv_pb2.GetRequest(key=LARGE.key, consistency=consistency)]
     request = batch_of(await waiting_get(cluster), *gets)
@@ -222,12 +228,15 @@ async def test_waiting_batch_keeps_no_more_results_than_it_may_answer(
     await cluster.until(lambda: cluster.node("n1").kv.overload.parked_bytes.total == 0)
 
 
-@pytest.mark.parametrize("timeout", [20, ORDINARY_WAY])
+@pytest.mark.parametrize("timeout", [20, SLOW_PATH_TIMEOUT_S])
 @on_simulated_cluster()
 async def test_waiting_requests_hold_a_limited_number_of_bytes(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, timeout: float
 ) -> None:
-    """Results and requests count. Small requests may still wait, and batches that do not wait are not affected."""
+    """Both requests and their results count against the byte limit.
+
+    Small requests may still wait, and batches that do not wait are not affected.
+    """
     monkeypatch.setattr(limits, "PARKED_SIZE_BYTES_MAX", 250_000)
     await kv.put(LARGE.key, bytes(100_000))
     get = await waiting_get(cluster)
@@ -270,9 +279,9 @@ async def test_user_has_a_limited_number_of_waiting_operations(
     await cluster.until(lambda: node.kv.in_flight == 2)
     with pytest.raises(
         grpc.RpcError, match=r"user greedy has 5 .* security\.waiting_per_user_max"
-    ) as refused:
+    ) as rejected:
         await stub.Get(get, metadata=greedy.metadata, timeout=20)
-    assert getattr(from_rpc_error(refused.value), "retry_after_ms", None)
+    assert getattr(from_rpc_error(rejected.value), "retry_after_ms", None)
     await advance(kv)
     assert [await outcome(batch), await outcome(other)] == ["OK", "OK"]
     again = stub.Get(await waiting_get(cluster), metadata=greedy.metadata, timeout=20)
@@ -284,7 +293,7 @@ async def test_user_has_a_limited_number_of_waiting_operations(
 async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The busy user still gets the node's whole limit."""
+    """The reserve for other users does not reduce the busy user's share of the admission limit."""
     monkeypatch.setattr(admission, "RESERVED_PER_USER", 2)
     admin = Admin(cluster)
     busy = await admin.add_user("busy", write=[b""])
@@ -302,10 +311,8 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_server_bounds_a_wait_and_the_sdk_asks_again(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """The caller's deadline is far later than the bound."""
+async def test_server_limits_the_wait_and_the_sdk_retries(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The client's deadline is far later than the server's maximum wait."""
     get = await waiting_get(cluster)
     raw = [cluster.stub("n1").Get(get, timeout=3_000)]
     raw.append(cluster.stub("n1").Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), timeout=3_000))
@@ -317,10 +324,10 @@ async def test_server_bounds_a_wait_and_the_sdk_asks_again(
 
 
 @on_simulated_cluster()
-async def test_read_that_has_waited_long_is_not_woken_by_every_write(
+async def test_long_waiting_read_is_not_woken_by_every_write(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise thousands of waiting reads would multiply the cost of each write."""
+    """Waking thousands of waiting reads would multiply the cost of each write."""
     request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster, 10_000))
     call = cluster.stub("n1").Get(request, timeout=20)
     await asyncio.sleep(5)
@@ -336,7 +343,7 @@ async def test_read_that_has_waited_long_is_not_woken_by_every_write(
 async def test_user_with_few_watches_gets_one_while_another_holds_all(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The busy user still gets the node's whole limit."""
+    """The reserve for other users does not reduce the busy user's share of the watch limit."""
     monkeypatch.setattr(limits, "WATCHES_MAX", 10)
     monkeypatch.setattr(limits, "WATCHES_RESERVED_PER_USER", 2)
     admin = Admin(cluster)
@@ -355,7 +362,7 @@ async def test_user_with_few_watches_gets_one_while_another_holds_all(
 async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The busy user still gets the whole limit."""
+    """The reserve for other users does not reduce the busy user's share of the filter limit."""
     monkeypatch.setattr(limits, "WATCH_FILTERS_ALIKE_MAX", 16)
     admin = Admin(cluster)
     calls = []
@@ -369,21 +376,21 @@ async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
         assert cluster.node("n1").serving.watches.count == expected
 
 
-# ---- renewals -------------------------------------------------------------------------------------------------------
+# Lease renewals
 
 
 async def grant(cluster: SimulatedCluster, node: str = "n1") -> int:
-    """Return the id of a new lease."""
+    """Grant a lease through `node` and return its id."""
     return int(
         (await cluster.stub(node).Grant(kv_pb2.GrantRequest(key=KEY, ttl_ms=600_000), timeout=5)).lease
     )
 
 
 @on_simulated_cluster()
-async def test_unknown_and_repeated_leases_take_no_room_in_the_log(
+async def test_renewal_does_not_log_unknown_or_duplicate_leases(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The unknown leases are reported as ended."""
+    """The response reports the unknown leases as ended."""
     lease = await grant(cluster)
     unknown = [lease + (number << 20) for number in range(1, 2_000)]
     size_before = cluster.node("n1").core.wal.size_bytes
@@ -397,7 +404,7 @@ async def test_unknown_and_repeated_leases_take_no_room_in_the_log(
 async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The old leader has not yet noticed that another node leads."""
+    """The old leader has not yet noticed that another node was elected."""
     cluster.cut_off("n1")
     cluster.nodes["n1"].group.pause()  # type: ignore[union-attr]
     await cluster.until(lambda: cluster.leader().name != "n1")
@@ -418,7 +425,7 @@ async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(
 async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The renewal waits for the first entry of the new term."""
+    """The renewal waits until the first entry of the new term is applied."""
     lease = await grant(cluster)
     cluster.nodes["n1"].kill()
     cluster.network.slow("n2", "n3", 100)
@@ -432,10 +439,10 @@ async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(
 
 
 @on_simulated_cluster()
-async def test_renewal_waits_for_a_leader_when_no_other_request_may(
+async def test_renewal_waits_for_a_leader_when_the_forwarding_limit_is_reached(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The limit of requests that wait for leaders is exhausted."""
+    """A put is rejected in the same situation."""
     request = kv_pb2.RenewRequest(leases=[await grant(cluster)])
     monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 0)
     cluster.nodes["n1"].kill()
@@ -447,10 +454,10 @@ async def test_renewal_waits_for_a_leader_when_no_other_request_may(
 
 
 @on_simulated_cluster(shards=3)
-async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
+async def test_renewal_counts_against_its_caller_until_all_shards_have_responded(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One shard's leader fails at once. Another shard's leader answers slowly."""
+    """One shard's leader fails immediately, and another shard's leader responds slowly."""
     monkeypatch.setattr(limits, "RENEWALS_PER_CALLER_MAX", 4 * limits.RENEW_CALL_WEIGHT)
     for shard, name in ((1, "n2"), (2, "n3")):
         leader.start_transfer(cluster.node("n1").replicas[shard].raft, name, cluster.loop.now)
@@ -479,7 +486,7 @@ async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
 
 @pytest.mark.parametrize("authenticated", [False, True])
 @on_simulated_cluster()
-async def test_flood_of_renewals_is_limited_and_keeps_nobody_else_out(
+async def test_renewal_flood_is_limited_and_does_not_starve_other_callers(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, authenticated: bool
 ) -> None:
     """The limit applies to a user, or to a connection if the caller is anonymous."""

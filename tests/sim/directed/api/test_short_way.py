@@ -1,5 +1,7 @@
-"""The short way of puts and gets: the same answers as the ordinary one, and the ordinary one wherever something must be waited
-for."""
+"""Tests the fast path for puts, gets and batches, and its admission control.
+
+The fast path must respond like the slow path, and fall back to it whenever a request has to wait.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +26,8 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 DEADLINE_S = 5.0
 
 
-class Call:
-    """As much of `kvwire.ServerCall` as a prompt needs."""
+class FakeCall:
+    """A fake `kvwire.ServerCall` with the members that an inline handler uses."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, metadata: tuple[Any, ...] = (), timeout: float = DEADLINE_S
@@ -57,26 +59,26 @@ class Call:
 
 
 def method_of(request: Any) -> str:
-    """ "put" of a `PutRequest`."""
+    """Return the method name for a request, such as "put" for a `PutRequest`."""
     return type(request).__name__.removesuffix("Request").lower()
 
 
-async def shortly(node: Any, request: Any, **options: Any) -> Call:
-    """A request that is taken by the short way, once it is answered."""
-    call = Call(node.loop, **options)
+async def call_fast_path(node: Any, request: Any, **options: Any) -> FakeCall:
+    """Send a request through the fast path, and return the call when it has completed."""
+    call = FakeCall(node.loop, **options)
     assert getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString())
     await call.ended
     return call
 
 
 def leader_of(nodes: InMemoryCluster, key: bytes) -> Any:
-    """The node that leads the key's shard."""
+    """Return the node that leads the key's shard."""
     return nodes.leader(nodes.nodes["n1"].core.shard_map.shard_of(key))
 
 
 @on_in_memory_cluster
-async def test_answers_are_those_of_the_ordinary_way(nodes: InMemoryCluster) -> None:
-    """All but the clock's stamp and what has been written between the two."""
+async def test_fast_path_responses_match_the_slow_path(nodes: InMemoryCluster) -> None:
+    """The comparison leaves out the values that change between two calls, such as timestamps."""
     node = leader_of(nodes, b"k")
     requests = [
         kv_pb2.PutRequest(key=b"k", value=b"v"),
@@ -89,29 +91,27 @@ async def test_answers_are_those_of_the_ordinary_way(nodes: InMemoryCluster) -> 
     for request in requests:
         method = method_of(request)
         served_by = leader_of(nodes, request.key or b"k")
-        short = type(getattr(kv_pb2, f"{method.capitalize()}Response")()).FromString(
-            (await shortly(served_by, request)).ended.result()[1]
+        fast = type(getattr(kv_pb2, f"{method.capitalize()}Response")()).FromString(
+            (await call_fast_path(served_by, request)).ended.result()[1]
         )
         context = RequestContext(node.loop.time() + DEADLINE_S)
-        ordinary = await dispatch(
-            served_by.kv, type(request).FromString(request.SerializeToString()), context
-        )
-        assert {field.name for field, _ in short.ListFields()} == {
-            field.name for field, _ in ordinary.ListFields()
+        slow = await dispatch(served_by.kv, type(request).FromString(request.SerializeToString()), context)
+        assert {field.name for field, _ in fast.ListFields()} == {
+            field.name for field, _ in slow.ListFields()
         }
-        assert (short.served.node, short.served.role) == (ordinary.served.node, ordinary.served.role)
-        assert short.served.consistency == ordinary.served.consistency
+        assert (fast.served.node, fast.served.role) == (slow.served.node, slow.served.role)
+        assert fast.served.consistency == slow.served.consistency
         if method == "get":
-            assert (short.found, short.value, short.revision) == (
-                ordinary.found,
-                ordinary.value,
-                ordinary.revision,
+            assert (fast.found, fast.value, fast.revision) == (
+                slow.found,
+                slow.value,
+                slow.revision,
             )
 
 
 @on_in_memory_cluster
-async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: InMemoryCluster) -> None:
-    """Before anything has changed."""
+async def test_fast_path_declines_unsupported_requests(nodes: InMemoryCluster) -> None:
+    """The call stays open, so that the slow path can serve it."""
     leader = leader_of(nodes, b"k")
     follower = next(node for node in nodes.nodes.values() if node is not leader)
     put = kv_pb2.PutRequest(key=b"k", value=b"v")
@@ -134,44 +134,46 @@ async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: InMemoryCl
         (leader, put, {"metadata": (("x-kvnode-timing", "1"),)}),
         (leader, put, {"timeout": 0.1}),
     ):
-        call = Call(node.loop, **options)
+        call = FakeCall(node.loop, **options)
         assert not getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString()), request
         assert not call.is_over
-    assert not FastPath(leader.kv).put(Call(leader.loop), b"\xff")  # type: ignore[arg-type]
+    assert not FastPath(leader.kv).put(FakeCall(leader.loop), b"\xff")  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
-async def test_key_that_a_transaction_locks_is_left_to_the_ordinary_way(nodes: InMemoryCluster) -> None:
-    """A put whose lock came before it in the log, and a get behind the vote: neither is answered by what stood there before."""
+async def test_fast_path_falls_back_for_a_key_locked_by_a_transaction(nodes: InMemoryCluster) -> None:
+    """A put and a get that follow a prepare entry in the log must not bypass the transaction's lock."""
     node = leader_of(nodes, b"k")
     shard = node.core.shard_map.shard_of(b"k")
     vote = replication_pb2.PrepareCommand(
         transaction=named(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
     context = RequestContext(node.loop.time() + DEADLINE_S)
-    way = FastPath(node.kv)
+    fast_path = FastPath(node.kv)
     voting = asyncio.ensure_future(
-        way.local.propose(way.local.replicas[shard], replication_pb2.Command(prepare=vote), context)
+        fast_path.local.propose(
+            fast_path.local.replicas[shard], replication_pb2.Command(prepare=vote), context
+        )
     )
     await asyncio.sleep(0)
     assert not voting.done()
-    writing = Call(node.loop)
-    reading = Call(node.loop)
-    assert way.put(writing, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    writing = FakeCall(node.loop)
+    reading = FakeCall(node.loop)
+    assert fast_path.put(writing, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     await voting
-    assert way.get(reading, kv_pb2.GetRequest(key=b"k").SerializeToString())  # type: ignore[arg-type]
+    assert fast_path.get(reading, kv_pb2.GetRequest(key=b"k").SerializeToString())  # type: ignore[arg-type]
     await nodes.until(lambda: all(call.is_over or call.handed_over for call in (writing, reading)))
     assert [(call.handed_over, call.is_over) for call in (writing, reading)] == [(True, False)] * 2
-    assert not way.put(Call(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    assert not fast_path.put(FakeCall(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
-async def test_write_that_nobody_confirms_is_unknown_when_its_time_is_over(nodes: InMemoryCluster) -> None:
-    """A moment before its caller gives up, in the words of the ordinary way."""
+async def test_uncommitted_write_fails_with_unknown_outcome_at_its_deadline(nodes: InMemoryCluster) -> None:
+    """The error is the same as on the slow path, and is sent shortly before the client's deadline."""
     leader = leader_of(nodes, b"k")
     nodes.cut_off |= set(nodes.nodes)
     began = leader.loop.time()
-    call = await shortly(leader, kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=0.23)
+    call = await call_fast_path(leader, kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=0.23)
     assert leader.loop.time() - began == pytest.approx(0.207, abs=0.006)
     code, _, details = call.ended.result()
     assert (code, "may or may not take effect" in details) == (14, True)
@@ -180,8 +182,8 @@ async def test_write_that_nobody_confirms_is_unknown_when_its_time_is_over(nodes
 
 
 @on_in_memory_cluster
-async def test_batch_has_the_outcome_of_each_operation(nodes: InMemoryCluster) -> None:
-    """Those that this node can serve, those that it must forward, and those that are wrong."""
+async def test_batch_returns_a_result_for_each_operation(nodes: InMemoryCluster) -> None:
+    """The batch mixes local, forwarded and invalid operations."""
     keys = [b"key-%d" % number for number in range(12)]
     request = kv_pb2.BatchRequest()
     for key in keys:
@@ -190,7 +192,7 @@ async def test_batch_has_the_outcome_of_each_operation(nodes: InMemoryCluster) -
     request.operations.add(range=kv_pb2.RangeRequest(prefix=b"key-"))
     request.operations.add()
     node = leader_of(nodes, keys[0])
-    call = await shortly(node, request)
+    call = await call_fast_path(node, request)
     response = kv_pb2.BatchResponse.FromString(call.ended.result()[1])
     kinds = [result.WhichOneof("result") for result in response.results]
     assert kinds == ["put"] * len(keys) + ["error", "range", "error"]
@@ -198,15 +200,15 @@ async def test_batch_has_the_outcome_of_each_operation(nodes: InMemoryCluster) -
     got = kv_pb2.BatchRequest(
         operations=[kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=key)) for key in keys]
     )
-    answer = kv_pb2.BatchResponse.FromString((await shortly(node, got)).ended.result()[1])
+    answer = kv_pb2.BatchResponse.FromString((await call_fast_path(node, got)).ended.result()[1])
     assert [result.get.value for result in answer.results] == keys
 
 
 @on_in_memory_cluster
-async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: InMemoryCluster) -> None:
-    """The write takes effect all the same."""
+async def test_cancelled_put_is_counted_and_gets_no_response(nodes: InMemoryCluster) -> None:
+    """The write still takes effect."""
     leader = leader_of(nodes, b"k")
-    call = Call(leader.loop)
+    call = FakeCall(leader.loop)
     assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
@@ -216,43 +218,45 @@ async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: InMemoryC
 
 
 @on_in_memory_cluster
-async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: InMemoryCluster) -> None:
-    """A damaged row, or a bug: the node goes on, and so do the requests behind it."""
+async def test_error_while_building_a_response_fails_only_that_call(nodes: InMemoryCluster) -> None:
+    """After a corrupt row or an unexpected exception, the node keeps serving later requests."""
     node = leader_of(nodes, b"k")
     store: Any = node.env.store
 
-    def damaged(shard: int, key: bytes) -> Any:
+    def failing_get(shard: int, key: bytes) -> Any:
         if key.endswith(b"k"):
             raise Corrupt("a row")
         raise ValueError("a bug")
 
-    store.get = damaged
+    store.get = failing_get
     for consistency in (STRONG, EVENTUAL):
-        call = Call(node.loop)
-        taken = FastPath(node.kv).get(
+        call = FakeCall(node.loop)
+        accepted = FastPath(node.kv).get(
             call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString()
         )  # type: ignore[arg-type]
-        if taken:
+        if accepted:
             assert (await call.ended)[0] == Corrupt.code
-    way = FastPath(node.kv)
-    calls = [Call(node.loop) for _ in range(100)]
+    fast_path = FastPath(node.kv)
+    calls = [FakeCall(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
-            assert way.get(call, kv_pb2.GetRequest(key=b"other", consistency=EVENTUAL).SerializeToString())  # type: ignore[arg-type]
+            assert fast_path.get(
+                call, kv_pb2.GetRequest(key=b"other", consistency=EVENTUAL).SerializeToString()
+            )  # type: ignore[arg-type]
         assert {(await call.ended)[0] for call in calls} == {13}
     assert len(logs) == len(calls)
     del store.get
-    assert (await shortly(node, kv_pb2.GetRequest(key=b"k"))).ended.result()[0] == 0
+    assert (await call_fast_path(node, kv_pb2.GetRequest(key=b"k"))).ended.result()[0] == 0
 
 
 @on_in_memory_cluster
-async def test_batch_counts_as_one_request_under_way(nodes: InMemoryCluster) -> None:
-    """However many operations it has: others are not refused for it."""
+async def test_batch_counts_as_one_request_in_flight(nodes: InMemoryCluster) -> None:
+    """A large batch therefore does not cause other requests to be rejected."""
     node = leader_of(nodes, b"k")
     batch = kv_pb2.BatchRequest(
         operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000
     )
-    call = Call(node.loop)
+    call = FakeCall(node.loop)
     assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
     await call.ended
@@ -260,37 +264,40 @@ async def test_batch_counts_as_one_request_under_way(nodes: InMemoryCluster) -> 
 
 
 @on_in_memory_cluster
-async def test_connection_that_was_refused_leaves_room_for_others(nodes: InMemoryCluster) -> None:
-    """Its calls are shed, and counted, until half of the room is free; the others' are served as soon as there is any."""
+async def test_rejected_connection_is_shed_to_leave_capacity_for_others(nodes: InMemoryCluster) -> None:
+    """The node sheds and counts the connection's calls until half of the admission limit is free.
+
+    Other connections are served as soon as there is any capacity.
+    """
     node = leader_of(nodes, b"k")
     get = kv_pb2.GetRequest(key=b"k")
     node.kv.overload.under_way = UNDER_WAY_MIN
-    refused = await shortly(node, get)
+    rejected = await call_fast_path(node, get)
     node.kv.overload.under_way = UNDER_WAY_MIN // 2
-    assert refused.sheds(node.loop.time())
-    assert (await shortly(node, get)).ended.result()[0] == 0
+    assert rejected.sheds(node.loop.time())
+    assert (await call_fast_path(node, get)).ended.result()[0] == 0
     node.kv.overload.under_way = 0
-    assert not refused.sheds(node.loop.time())
+    assert not rejected.sheds(node.loop.time())
     assert node.env.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
 @on_in_memory_cluster
-async def test_peer_that_was_refused_is_not_taken_for_a_flood(nodes: InMemoryCluster) -> None:
-    """It forwards for all its callers, also for those who ask for little."""
+async def test_rejected_peer_connection_is_not_shed(nodes: InMemoryCluster) -> None:
+    """A peer forwards the requests of all its clients, including those that send few."""
     node = leader_of(nodes, b"k")
     node.kv.overload.under_way = UNDER_WAY_MIN
-    refused = await shortly(node, kv_pb2.GetRequest(key=b"k"), metadata=(("kvnode-hops", "1"),))
-    assert not hasattr(refused, "sheds")
+    rejected = await call_fast_path(node, kv_pb2.GetRequest(key=b"k"), metadata=(("kvnode-hops", "1"),))
+    assert not hasattr(rejected, "sheds")
 
 
-def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
-    """As many as it gets done in a while may wait, and some in any case."""
+def test_admission_rejects_requests_that_cannot_complete_in_time() -> None:
+    """The limit is the number of requests that complete in `WAIT_S_MAX`, but never below a minimum."""
     overload = AdmissionController("n1", lambda: 1)
     for _ in range(UNDER_WAY_MIN):
         assert not overload.refuses(0.0)
         overload.begin()
     assert overload.refuses(0.01)
-    for number in range(int(20 * WINDOW * 10_000)):  # Ten thousand a second.
+    for number in range(int(20 * WINDOW * 10_000)):  # Complete 10,000 requests per second.
         now = number / 10_000
         overload.end()
         overload.begin()

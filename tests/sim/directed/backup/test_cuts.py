@@ -1,4 +1,4 @@
-"""Cuts of whole nodes in virtual time: what is in them, and what they cost those who write."""
+"""Tests online backups on a simulated cluster: their contents, lifetime and effect on writers."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.workloads.txn import spread
 
 
-async def lead(cluster: SimulatedCluster, shard: int, name: str) -> None:
-    """Has another node lead a shard."""
+async def transfer_leadership(cluster: SimulatedCluster, shard: int, name: str) -> None:
+    """Transfer the leadership of `shard` to the node `name`."""
     node = cluster.node(cluster.leader(shard).name)
     leader.start_transfer(node.replicas[shard].raft, name, cluster.loop.now)
     node.storage.driver.wake(shard)
@@ -30,10 +30,10 @@ async def lead(cluster: SimulatedCluster, shard: int, name: str) -> None:
 
 
 @on_simulated_cluster(shards=2)
-async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since(
+async def test_backup_excludes_writes_and_flushes_after_it_began(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Rows from the store and from memory; a key's time, and that of a lease."""
+    """The backup has rows from both the store and the memtable, with the TTLs of keys and leases."""
     await kv.put_many({"flushed": "1", "deleted": "1"})
     await cluster.node("n1").storage.flusher.flush()
     await kv.delete("deleted")
@@ -56,11 +56,14 @@ async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since
 
 
 @on_simulated_cluster(shards=2)
-async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revisions(
+async def test_backup_contains_a_transaction_completely_or_not_at_all(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Puts, additions and deletions on two leaders, while one cut follows the other."""
-    await lead(cluster, 1, "n2")
+    """Backups run back to back while transactions put, increment and delete keys on two leaders.
+
+    Each backup must equal a committed state, including its revisions.
+    """
+    await transfer_leadership(cluster, 1, "n2")
     stub = backup_stub(cluster, "n3")
     (a, b, c, d) = spread(b"k", 4, 2)
     states = [{}]
@@ -70,23 +73,23 @@ async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revis
             rest = (Delete(c), Put(d, "x")) if number % 2 else (Put(c, "x"), Delete(d))
             await kv.txn().then(Increment(a), Increment(b), *rest).commit()
             states.append(
-                {one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="k")}
+                {item.key: (item.value, item.revision, item.version) async for item in kv.range(prefix="k")}
             )
 
     writer = asyncio.create_task(write())
-    cuts = []
+    backups = []
     while not writer.done():
-        cuts.append(contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))))
+        backups.append(contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))))
     await writer
-    assert len(cuts) > 20
-    assert [cut for cut in cuts if cut not in states] == []
+    assert len(backups) > 20
+    assert [backup for backup in backups if backup not in states] == []
 
 
 @on_simulated_cluster()
-async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(
+async def test_unreleased_commit_pause_expires_and_aborts_the_backup(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A write waits for 50 ms, and no longer."""
+    """A write is delayed only for the 50 ms of the pause."""
     handlers = cluster.node("n1").serving.backup_participant.handlers
     await handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=50))
     began = cluster.loop.now
@@ -97,10 +100,10 @@ async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(
 
 
 @on_simulated_cluster()
-async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(
+async def test_commit_pause_hides_writes_on_every_replica_and_allows_reads(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Else what somebody does about it could be in the backup without it."""
+    """If the write were visible, a write that depends on it could be in the backup without it."""
     await cluster.node("n1").serving.backup_participant.handlers[cuts_pb2.HoldRequest](
         cuts_pb2.HoldRequest(cut=1, hold_ms=300)
     )
@@ -112,8 +115,8 @@ async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(
 
 
 @on_simulated_cluster()
-async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Another may have been elected."""
+async def test_partitioned_leader_cannot_begin_a_backup(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Another leader may have been elected and committed newer writes."""
     cluster.cut_off("n1")
     with pytest.raises(grpc.RpcError):
         await backup_stub(cluster, "n1").BeginBackup(BeginBackupRequest())
@@ -122,10 +125,10 @@ async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster,
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
+async def test_backup_stays_open_while_it_is_read_and_expires_when_idle(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A chunk may be asked for again; none may be left out."""
+    """The client may request a chunk again, but may not skip one."""
     await kv.put("k", "v")
     stub = backup_stub(cluster, "n2")
     request = ReadBackupRequest(backup=(await stub.BeginBackup(BeginBackupRequest())).backup)
@@ -140,10 +143,8 @@ async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
 
 
 @on_simulated_cluster()
-async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """Reads and heartbeats both protect a backup, also when they arrive through another node than the leader."""
+async def test_new_backup_evicts_only_an_idle_backup(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Reads and keepalives both protect a backup, even if they arrive through a follower."""
     await kv.put("k", "v")
     stub = backup_stub(cluster, "n2")
     backups = [(await stub.BeginBackup(BeginBackupRequest())).backup for _ in range(CUTS_MAX)]
@@ -164,10 +165,10 @@ async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(
 
 
 @on_simulated_cluster()
-async def test_store_that_has_lost_a_row_gives_no_backup_until_it_is_repaired(
+async def test_missing_row_fails_the_backup_and_triggers_a_repair(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """No checksum tells of a row that is not there; the shard's count of keys does."""
+    """A checksum cannot detect a missing row, but the shard's key count can."""
     await kv.put_many({"a": "1", "b": "1"})
     await cluster.node("n1").storage.flusher.flush()
     cluster.nodes["n1"].store.commit({0: [(b"da", None)]})
@@ -178,10 +179,10 @@ async def test_store_that_has_lost_a_row_gives_no_backup_until_it_is_repaired(
 
 
 @on_simulated_cluster()
-async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answered(
+async def test_new_leader_rejects_a_backup_until_it_has_committed_in_its_term(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """It has the entry, but has not heard that it is committed."""
+    """The new leader has the acknowledged entry, but does not yet know that it is committed."""
     await kv.put("k", "v")
     cluster.nodes["n1"].kill()
     while not (
@@ -194,10 +195,10 @@ async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answ
 
 
 @on_simulated_cluster(nodes=1)
-async def test_backup_in_the_middle_of_a_flush_has_its_rows(
+async def test_backup_during_a_flush_includes_the_rows_being_flushed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """They have left the memory table, and are not in the store yet."""
+    """The rows are frozen in the memtable and not yet in the store."""
     await kv.put("k", "v")
     node = cluster.node("n1")
     flushing = asyncio.ensure_future(node.storage.flusher.flush())
@@ -210,10 +211,10 @@ async def test_backup_in_the_middle_of_a_flush_has_its_rows(
 
 @pytest.mark.parametrize("leased_key", ["a", "k100", "z"])
 @on_simulated_cluster(nodes=1)
-async def test_backup_with_one_lease_among_many_keys_names_that_key(
+async def test_backup_records_the_lease_of_one_key_among_many(
     cluster: SimulatedCluster, kv: AsyncClient, leased_key: str
 ) -> None:
-    """A chunk is joined from several slices of rows, and only one of them has a lease."""
+    """A chunk is assembled from several slices of rows, and only one slice has a lease."""
     await kv.put_many({f"k{number:03}": "v" for number in range(3 * SLICE_ROWS)})
     await kv.put(leased_key, "v", lease=kv.lease(20))
     stub = backup_stub(cluster, "n1")

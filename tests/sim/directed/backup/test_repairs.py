@@ -1,4 +1,4 @@
-"""A row that fails its checksum, in whole nodes on virtual time: who finds it, and how it comes back."""
+"""Tests how a simulated cluster detects and repairs a row that fails its checksum."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from kvnode.peer.scrubber import FIRST_SCRUB_AFTER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
-async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> None:
-    """Keys a and b hold 1 in all stores; then b is damaged in some."""
+async def corrupt_row(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> None:
+    """Flush a=1 and b=1 to every store, then corrupt the row of b on the named nodes."""
     await kv.put_many({"a": "1", "b": "1"})
     await asyncio.sleep(0.5)
     for name in cluster.nodes:
@@ -24,7 +24,7 @@ async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> Non
 
 
 async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> None:
-    """Until these are repaired; all replicas are the same then, and both keys have the value."""
+    """Wait until the named nodes are repaired, then check that every replica has `value` in both keys."""
     await cluster.until(
         lambda: all(cluster.node(name).peers.scrubber.repaired for name in names),
         within=FIRST_SCRUB_AFTER + 20,
@@ -38,31 +38,31 @@ async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [("n1",), ("n2",), ("n1", "n2")])
 @on_simulated_cluster()
-async def test_damage_that_nobody_reads_is_found_by_the_scrub(
+async def test_scrub_finds_corruption_in_a_row_that_is_never_read(
     cluster: SimulatedCluster, kv: AsyncClient, names: tuple[str]
 ) -> None:
-    """Of the leader, a follower, or both."""
-    await damage(cluster, kv, *names)
+    """The row is corrupt on the leader, on a follower, or on both."""
+    await corrupt_row(cluster, kv, *names)
     await await_repair(cluster, b"1", *names)
 
 
 @on_simulated_cluster()
-async def test_read_of_a_damaged_row_is_answered_by_another_replica(
+async def test_read_of_a_corrupt_row_is_served_by_another_replica(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """And the repair begins at once."""
-    await damage(cluster, kv, "n1")
+    """The read also starts the repair immediately."""
+    await corrupt_row(cluster, kv, "n1")
     assert (await kv.get("b")).value == b"1"
     await cluster.until(lambda: cluster.node("n1").peers.scrubber.repaired, within=2)
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_write_that_meets_a_damaged_row_takes_effect_once_everywhere(
+async def test_write_to_a_corrupt_row_is_applied_once_on_every_replica(
     cluster: SimulatedCluster, kv: AsyncClient, name: str
 ) -> None:
-    """While more writes follow."""
-    await damage(cluster, kv, name)
+    """More writes arrive during the repair."""
+    await corrupt_row(cluster, kv, name)
     for _ in range(20):
         await kv.txn().then(Increment("a"), Increment("b")).commit()
         await asyncio.sleep(0.02)
@@ -73,8 +73,8 @@ async def test_write_that_meets_a_damaged_row_takes_effect_once_everywhere(
 async def test_half_applied_entry_is_neither_read_nor_flushed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """One entry adds to both keys. Were its first half flushed, a restart would add twice."""
-    await damage(cluster, kv, "n2")
+    """One entry increments both keys. If its first half were flushed, a restart would apply it twice."""
+    await corrupt_row(cluster, kv, "n2")
     node = cluster.node("n2")
     await node.peers.scrubber.stop()
     stub = cluster.stub("n1")
@@ -90,23 +90,23 @@ async def test_half_applied_entry_is_neither_read_nor_flushed(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_only_copy_with_a_damaged_row_serves_all_other_keys(
+async def test_sole_replica_with_a_corrupt_row_serves_all_other_keys(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A write of that key is refused before it gets into the log."""
-    await damage(cluster, kv, "n1")
-    for ask in (lambda: kv.put("b", "2"), lambda: kv.get("b"), lambda: kv.increment("b")):
+    """A write to the corrupt key is rejected before it reaches the log."""
+    await corrupt_row(cluster, kv, "n1")
+    for operation in (lambda: kv.put("b", "2"), lambda: kv.get("b"), lambda: kv.increment("b")):
         with pytest.raises(errors.DataLoss):
-            await ask()
+            await operation()
     assert (await kv.increment("a")).value == 2
     assert cluster.node("n1").peers.scrubber.damaged == [0]
 
 
 @on_simulated_cluster()
-async def test_damaged_row_of_expiry_is_not_passed_over_at_the_second_look(
+async def test_corrupt_expiry_row_fails_every_check_for_due_keys(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The replica would keep a key that the others delete."""
+    """A replica that skipped the row on the second check would keep a key that the others delete."""
     await kv.put("k", "v", ttl=100)
     node = cluster.node("n1")
     await node.storage.flusher.flush()

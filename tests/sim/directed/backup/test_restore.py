@@ -1,4 +1,8 @@
-"""A restored cluster takes nothing of the lost one for its own, and never widens access (invariants 25 and 27)."""
+"""Tests restoring a backup into a new cluster.
+
+The restored cluster never accepts the lost cluster's tokens or ids as its own, and never widens access
+(invariants 25 and 27).
+"""
 
 from __future__ import annotations
 
@@ -38,10 +42,13 @@ async def filled_backup(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
 @pytest.mark.parametrize(
     ("old_shards", "new_shards", "is_older"), [(8, 3, False), (2, 7, False), (4, 4, False), (2, 7, True)]
 )
-def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
+def test_tokens_of_the_lost_cluster_are_rejected_in_every_shard(
     old_shards: int, new_shards: int, is_older: bool
 ) -> None:
-    """Each token names one shard. That shard may be gone, or hold other keys now. Older tokens lack the generation."""
+    """A token refers to a shard that may no longer exist or may now hold other keys.
+
+    Tokens in the older format have no generation.
+    """
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
         backup = await filled_backup(cluster, kv)
@@ -69,9 +76,11 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
                     with pytest.raises(errors.SessionInvalid):
                         await attempt
             async with kv.watch(prefix="key/", resume_token=watch_token) as watch:
-                told = [await watch.next(5) for _ in range(len(KEYS) + new_shards)]
-            assert sorted(one.key.decode() for one in told if isinstance(one, Change)) == sorted(KEYS)
-            assert sorted(one.shard for one in told if isinstance(one, Resync)) == list(range(new_shards))
+                events = [await watch.next(5) for _ in range(len(KEYS) + new_shards)]
+            assert sorted(event.key.decode() for event in events if isinstance(event, Change)) == sorted(KEYS)
+            assert sorted(event.shard for event in events if isinstance(event, Resync)) == list(
+                range(new_shards)
+            )
             for key in KEYS:
                 with pytest.raises(errors.Compacted):
                     await kv.watch(key, resume_token=watch_token, resync=False).open()
@@ -79,7 +88,7 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
     in_restored_cluster(backup, after, shards=new_shards)
 
 
-def test_operation_id_of_a_lost_write_does_not_name_a_new_one() -> None:
+def test_operation_id_of_a_lost_write_does_not_match_a_new_write() -> None:
     """The nodes of both clusters number their eventual writes from 1."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
@@ -99,7 +108,7 @@ def test_operation_id_of_a_lost_write_does_not_name_a_new_one() -> None:
 
 
 def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> None:
-    """Keys of a lease that is left alone stay for its TTL, also when the restore spreads them over several shards."""
+    """The keys of an unrenewed lease live for its TTL, even if the restore spreads them over shards."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
         async with kv.lock("nightly", ttl=600), kv.lease(30) as lease:
@@ -111,16 +120,16 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
 
     async def after(cluster: SimulatedCluster) -> None:
         async with await cluster.client() as kv:
-            (ticket,) = [item async for item in kv.range(prefix="lock/")]
-            assert ticket.lease not in {
+            (lock_key,) = [item async for item in kv.range(prefix="lock/")]
+            assert lock_key.lease not in {
                 0,
                 None,
                 *(lease for chunk in backup.chunks for lease in chunk.leases),
             }
             assert not await kv.lock("nightly").acquire(wait_timeout=1)
-            await kv.revoke_lease(ticket.lease)
+            await kv.revoke_lease(lock_key.lease)
             async with kv.lock("nightly", wait_timeout=1) as lock:
-                assert lock.fencing_token > ticket.revision
+                assert lock.fencing_token > lock_key.revision
             await asyncio.sleep(20)
             assert await kv.count(prefix="key/") == len(KEYS)
             await asyncio.sleep(15)
@@ -130,10 +139,10 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
 
 
 @pytest.mark.parametrize("allow_underreplicated", [False, True])
-def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_emptied(
+def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_wiped(
     allow_underreplicated: bool,
 ) -> None:
-    """No request gets through, from the first moment on. Status and errors say what to do, and that repairs it."""
+    """Every request fails from the start. Following the advice in the status repairs the cluster."""
     backup = in_cluster(filled_backup)
     requests = [
         ("Put", kv_pb2.PutRequest(key=b"k")),
@@ -146,10 +155,10 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
         for _ in range(30):
             for name in NODES:
                 for method, request in requests:
-                    with pytest.raises(grpc.RpcError) as refused:
+                    with pytest.raises(grpc.RpcError) as rejected:
                         await getattr(cluster.stub(name), method)(request, timeout=5)
             await asyncio.sleep(0.1)
-        assert "n3 and n1, n2 are separate clusters" in refused.value.details()
+        assert "n3 and n1, n2 are separate clusters" in rejected.value.details()
         with pytest.raises(grpc.RpcError, match="separate clusters"):
             await take_backup(cluster)
         for name in ("n1", "n3"):
@@ -167,8 +176,11 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
     in_restored_cluster(backup, after, nodes=3, on=NODES, allow_underreplicated=allow_underreplicated)
 
 
-def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None:
-    """Only the stray node refuses requests, so that no client reads its stale keys. Both sides name that node."""
+def test_majority_of_a_restored_cluster_keeps_serving_despite_a_stray_restore() -> None:
+    """Only the stray node rejects requests, so that no client reads its stale keys.
+
+    The status on both sides names that node.
+    """
     backup = in_cluster(filled_backup)
 
     async def after(cluster: SimulatedCluster) -> None:
@@ -193,8 +205,8 @@ def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None
     in_restored_cluster(backup, after, nodes=3, on=("n1", "n3"), allow_underreplicated=True)
 
 
-def test_nodes_of_a_split_restore_may_be_emptied_one_after_the_other() -> None:
-    """The first empty node must not join the cluster that is emptied next."""
+def test_nodes_of_a_split_restore_may_be_wiped_one_at_a_time() -> None:
+    """The first wiped node must not join the cluster of the node that is wiped next."""
 
     async def after(cluster: SimulatedCluster) -> None:
         for name in ("n1", "n2"):
@@ -208,8 +220,8 @@ def test_nodes_of_a_split_restore_may_be_emptied_one_after_the_other() -> None:
     in_restored_cluster(in_cluster(filled_backup), after, nodes=3, on=NODES)
 
 
-def test_sequence_numbers_that_followed_an_import_do_not_go_back() -> None:
-    """The imported name is far above the index at which a restored log begins, and its queue is empty at the backup."""
+def test_sequence_numbers_after_an_import_do_not_regress_in_a_restore() -> None:
+    """The imported number is far above the restored log's first index, and the backup has no such key."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
         await kv.put(imported := sequential_key(b"{q}/", 1 << 55), "")
@@ -227,8 +239,8 @@ def test_sequence_numbers_that_followed_an_import_do_not_go_back() -> None:
     in_restored_cluster(backup, after, shards=2)
 
 
-def test_restored_node_that_reaches_nobody_takes_no_eventual_write() -> None:
-    """The others may have been restored too. Reads are served."""
+def test_restored_node_without_reachable_peers_rejects_eventual_writes() -> None:
+    """The backup may have been restored on the other nodes too. The node still serves reads."""
 
     async def after(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(3)
@@ -242,7 +254,7 @@ def test_restored_node_that_reaches_nobody_takes_no_eventual_write() -> None:
 
 
 async def run_ahead_once(cluster: SimulatedCluster, name: str, ahead_ms: int) -> None:
-    """Start a node once with a wrong clock. Its hybrid clock stays ahead after the wall clock is corrected."""
+    """Restart a node with a clock that is ahead, then with a correct one. Its HLC stays ahead."""
     machine = cluster.nodes[name]
     for offset_ms in (ahead_ms, 0):
         machine.kill()
@@ -254,7 +266,7 @@ async def run_ahead_once(cluster: SimulatedCluster, name: str, ahead_ms: int) ->
 @pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [540_000, 200 * DAY_MS])
 def test_backup_after_a_wrong_clock_has_its_true_date_and_restores(ahead_ms: int) -> None:
-    """Strong and eventual writes then replace the keys that carry stamps of the future."""
+    """After the restore, strong and eventual writes can overwrite keys that have future timestamps."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
         await run_ahead_once(cluster, "n1", ahead_ms)
@@ -281,10 +293,10 @@ def test_backup_after_a_wrong_clock_has_its_true_date_and_restores(ahead_ms: int
 
 
 @on_simulated_cluster(nodes=1)
-async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(
+async def test_role_change_after_a_wrong_clock_keeps_valid_tokens(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The rules are large enough for expired tokens to be dropped, and only the expired one is."""
+    """Large access rules trigger the removal of expired tokens, which must spare the valid token."""
 
     async def change(**fields: Any) -> None:
         await cluster.node("n1").membership.controller.on_change(members_pb2.ChangeRequest(access=fields))
@@ -303,8 +315,8 @@ async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(
 
 
 @pytest.mark.parametrize("clock_error_ms", [0, -50 * 365 * DAY_MS, 200 * DAY_MS])
-def test_first_index_is_above_the_lost_time_whatever_the_clock_says(clock_error_ms: int) -> None:
-    """The lost cluster was itself restored on a host whose clock was ahead, and then took a million entries."""
+def test_first_index_exceeds_the_lost_clusters_indexes_despite_clock_error(clock_error_ms: int) -> None:
+    """The lost cluster was itself restored on a host with a fast clock, then logged a million entries."""
     last_known = (EPOCH_MS + 400 * DAY_MS) * 1000
     assert (
         generation.first_index(last_known, EPOCH_MS, EPOCH_MS + 60_000 + clock_error_ms)
@@ -314,7 +326,7 @@ def test_first_index_is_above_the_lost_time_whatever_the_clock_says(clock_error_
 
 def configuration(name: str, members: tuple[str, ...] = NODES) -> Config:
     """Return the configuration of a node with TLS in the cluster "new"."""
-    addresses = {one: f"127.0.0.1:{7401 + number}" for number, one in enumerate(members)}
+    addresses = {member: f"127.0.0.1:{7401 + number}" for number, member in enumerate(members)}
     return Config(
         node=NodeConfig(name=name, listen=addresses[name], data_dir="simulated"),
         cluster=Cluster(id="new", members=addresses),
@@ -323,7 +335,10 @@ def configuration(name: str, members: tuple[str, ...] = NODES) -> Config:
 
 
 def header_after_removal() -> BackupHeader:
-    """Return the header of a backup of n1 and n4, taken after n2 was removed. It has the user alice, with a token."""
+    """Return the header of a backup of n1 and n4, taken after n2 was removed.
+
+    The backup has the user alice and one token.
+    """
     access = access_pb2.AccessRules(
         epoch=3, users=[{"name": "alice", "roles": ["admin"]}], tokens=[{"id": "a" * 12}]
     )
@@ -334,16 +349,18 @@ def header_after_removal() -> BackupHeader:
 
 
 @pytest.mark.parametrize("members", [("n1", "n3"), NODES])
-async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_restore(
+async def test_removed_and_unlisted_nodes_are_not_members_after_a_restore(
     members: tuple[str, ...],
 ) -> None:
-    """A configuration file that still lists the removed node does not bring it back, and that node cannot restore."""
+    """A configuration that still lists the removed node does not add it back, and it cannot restore."""
     header = header_after_removal()
     new_map = restore.first_map(configuration("n1", members), header, "uid", 1, EPOCH_MS, False, False)
-    guard = Authenticator(Security(), Audit(asyncio.get_running_loop()))
-    guard.follow(new_map)
+    authenticator = Authenticator(Security(), Audit(asyncio.get_running_loop()))
+    authenticator.follow(new_map)
     assert [member.name for member in new_map.members] == ["n1", "n3"]
-    assert [name for name in (*NODES, "n4", "added-and-removed-later") if not guard.is_removed(name)] == [
+    assert [
+        name for name in (*NODES, "n4", "added-and-removed-later") if not authenticator.is_removed(name)
+    ] == [
         "n1",
         "n3",
     ]
@@ -353,7 +370,7 @@ async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_res
 
 @pytest.mark.parametrize("trust_users", [False, True])
 def test_restore_drops_tokens_and_suspends_users_unless_they_are_trusted(trust_users: bool) -> None:
-    """The backup cannot know who was deleted after it."""
+    """The backup does not show which users were deleted after it was taken."""
     access = restore.first_map(
         configuration("n1"), header_after_removal(), "uid", 1, EPOCH_MS, False, trust_users
     ).access
@@ -364,7 +381,7 @@ def test_restore_drops_tokens_and_suspends_users_unless_they_are_trusted(trust_u
 
 
 def test_restore_in_several_commits_keeps_every_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A large backup is not written in one transaction. Here each chunk is a commit of its own."""
+    """A large backup is written in several transactions. Here each chunk is committed separately."""
     backup = in_cluster(filled_backup, shards=3)
     monkeypatch.setattr(restore, "COMMIT_SIZE_BYTES", 1)
 

@@ -1,4 +1,4 @@
-"""Writes that keep a key's TTL or lease (invariant 19): the SDK on whole nodes, in virtual time."""
+"""Tests SDK writes that keep a key's TTL or lease (invariant 19) on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ OTHER_SHARDS = [Put(f"other/{number}", "") for number in range(8)]
 
 
 def writes_of(kv: AsyncClient) -> dict[str, Write]:
-    """Return every way to change the value "1" of a key to "2". Each takes the key and the expiry options."""
+    """Return every way to change a key's value from "1" to "2".
+
+    Each function takes the key and the expiry options.
+    """
 
     async def revision(key: str) -> int:
         return (await kv.get(key)).revision
@@ -89,10 +92,10 @@ async def ttls_of(kv: AsyncClient, keys: Any, consistency: Any = "strong") -> di
     ],
 )
 @on_simulated_cluster(shards=2)
-async def test_every_write_takes_ttl_and_keep_ttl(
+async def test_every_write_accepts_ttl_and_keep_ttl(
     cluster: SimulatedCluster, kv: AsyncClient, before: Any, options: Any, after_plain: Any, after_others: Any
 ) -> None:
-    """Only the default differs: a write that depends on the old value keeps the TTL, and a plain one removes it."""
+    """By default, a write that depends on the old value keeps the TTL, and a blind write removes it."""
     writes = writes_of(kv)
     await kv.put_many(dict.fromkeys(writes, "1"), ttl=before)
     await asyncio.sleep(0.3)
@@ -109,7 +112,7 @@ async def test_every_write_takes_ttl_and_keep_ttl(
 async def test_ttl_alone_replaces_the_old_one_except_in_increments(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A conditional write with `ttl` refreshes a session, and an increment with `ttl` does not extend a window."""
+    """A conditional write with `ttl` refreshes a session, but an increment must not extend a time window."""
     writes = writes_of(kv)
     await kv.put_many(dict.fromkeys(writes, "1"), ttl=100)
     await asyncio.sleep(0.3)
@@ -121,7 +124,7 @@ async def test_ttl_alone_replaces_the_old_one_except_in_increments(
 
 @on_simulated_cluster(shards=2)
 async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The stored time does not move, also when a follower forwards the write, and watchers see the key expire."""
+    """The stored expiry time does not change, even for a forwarded write, and watchers see the expiry."""
 
     def stored() -> list[int]:
         machines = [
@@ -138,12 +141,14 @@ async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedClus
     await cluster.stub("n3").Put(kv_pb2.PutRequest(key_text="k", value_text="forwarded", keep_ttl=True))
     await asyncio.sleep(0.3)
     assert stored() == before == [before[0]] * 3
-    async with kv.watch("k", kinds="delete") as ends:
-        assert (await ends.next()).cause == "expired"
+    async with kv.watch("k", kinds="delete") as deletions:
+        assert (await deletions.next()).cause == "expired"
 
 
 @on_simulated_cluster(shards=2)
-async def test_kept_lease_takes_the_key_with_it(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_key_that_keeps_its_lease_is_deleted_with_the_lease(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """`compare_and_set` can also attach a key to a lease."""
     writes = writes_of(kv)
     async with kv.lease(30) as lease:
@@ -162,7 +167,7 @@ async def test_kept_lease_takes_the_key_with_it(cluster: SimulatedCluster, kv: A
 async def test_tentative_value_shows_the_ttl_that_it_will_have(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The accepting node is cut off, and restarts before the writes reach the log."""
+    """The accepting node is partitioned, and restarts before the writes reach the log."""
     await kv.put_many({"kept": "1", "removed": "1"}, ttl=1_000)
     await asyncio.sleep(0.3)
     cluster.cut_off("n3")
@@ -170,10 +175,13 @@ async def test_tentative_value_shows_the_ttl_that_it_will_have(
     eventual = kv_pb2.CONSISTENCY_EVENTUAL
     await stub.Put(kv_pb2.PutRequest(key=b"kept", value=b"2", consistency=eventual, keep_ttl=True))
     await stub.Increment(kv_pb2.IncrementRequest(key=b"removed", consistency=eventual, keep_ttl=False))
-    shown = [
+    responses = [
         await stub.Get(kv_pb2.GetRequest(key=key, consistency=eventual)) for key in (b"kept", b"removed")
     ]
-    assert [(one.tentative, one.HasField("ttl_ms")) for one in shown] == [(True, True), (True, False)]
+    assert [(response.tentative, response.HasField("ttl_ms")) for response in responses] == [
+        (True, True),
+        (True, False),
+    ]
     cluster.nodes["n3"].kill()
     cluster.nodes["n3"].start()
     cluster.network.heal()
@@ -183,10 +191,10 @@ async def test_tentative_value_shows_the_ttl_that_it_will_have(
 
 
 @on_simulated_cluster()
-async def test_transaction_keeps_what_its_own_earlier_write_left(
+async def test_transaction_keeps_the_ttl_set_by_its_own_earlier_write(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Only the last write of a key is sent, but the result is that of all writes in order."""
+    """The SDK sends only the last write of a key, but the result equals that of all writes in order."""
     keys = ["given", "removed", "deleted", "twice", "replaced", "added"]
     await kv.put_many(dict.fromkeys(keys, "1"), ttl=100)
 
@@ -208,8 +216,8 @@ async def test_transaction_keeps_what_its_own_earlier_write_left(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_keep_ttl_that_is_no_bool_is_refused(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """`keep_ttl=60` is a slip for `ttl=60`, and would leave a new key without a TTL."""
+async def test_non_boolean_keep_ttl_is_rejected(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """`keep_ttl=60` is a likely typo for `ttl=60`, and would leave a new key without a TTL."""
     await kv.put("k", "1")
     for write in writes_of(kv).values():
         with pytest.raises(errors.InvalidArgument, match="keep_ttl: 60 is neither True nor False"):

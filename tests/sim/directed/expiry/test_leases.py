@@ -1,4 +1,4 @@
-"""Keys that expire, and leases, as applications use them: the SDK on whole nodes, in virtual time."""
+"""Tests key TTLs and leases through the SDK on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster(shards=3)
-async def test_key_with_a_ttl_ends_on_time_however_it_was_written(
+async def test_key_with_a_ttl_expires_on_time_for_every_kind_of_write(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """And every read says what is left."""
+    """Every kind of read also reports the remaining TTL."""
     await kv.put("starts the clocks", "", ttl=100)
     await asyncio.sleep(0.5)
     began = cluster.loop.now
@@ -41,17 +41,17 @@ async def test_key_with_a_ttl_ends_on_time_however_it_was_written(
         await kv.get("k1"),
         *(await kv.txn().then(Get("k7")).commit()).results,
     ]
-    assert [0 < one.ttl_remaining < 1.2 for one in read] == [True] * 11
+    assert [0 < item.ttl_remaining < 1.2 for item in read] == [True] * 11
     await asyncio.sleep(0.25)
     assert await kv.count(prefix="k") == 0
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @on_simulated_cluster()
-async def test_increment_of_a_key_that_expires_keeps_its_time(
+async def test_increment_keeps_the_expiry_time_of_its_key(
     cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
 ) -> None:
-    """So a window of a rate limiter ends, however often it is asked."""
+    """A rate limiter's window must end no matter how often its counter is incremented."""
     for ttl in (3, None, 3):
         await kv.increment("n", ttl=ttl, consistency=consistency)
         await asyncio.sleep(0.9)
@@ -65,7 +65,7 @@ async def test_increment_of_a_key_that_expires_keeps_its_time(
 async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With one part a shard; when it is left all its keys are gone, also if that takes several entries."""
+    """The lease has one part per shard. Closing it deletes all its keys, even over several log entries."""
     monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
     monkeypatch.setattr(limits, "LEASES_PAGE_MAX", 2)
     async with kv.lease(5) as lease:
@@ -76,17 +76,17 @@ async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
             sim.start()
             await asyncio.sleep(2)
         lease.check()
-        assert (await kv.count(), [one.ttl async for one in kv.list_leases()]) == (30, [5, 5, 5])
+        assert (await kv.count(), [item.ttl async for item in kv.list_leases()]) == (30, [5, 5, 5])
     assert await kv.count() == 0
     with pytest.raises(LeaseExpired):
         await kv.put("k0", "v", lease=lease)
 
 
 @on_simulated_cluster(shards=3)
-async def test_lease_that_loses_one_part_gives_up_the_others(
+async def test_lease_that_loses_one_shard_revokes_the_others(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """With its next renewal."""
+    """The client detects the loss at the next renewal."""
     async with kv.lease(30) as lease:
         await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
         part = (await kv.get("k0")).lease
@@ -98,10 +98,10 @@ async def test_lease_that_loses_one_part_gives_up_the_others(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_renewals_of_many_are_few_entries_and_pass_full_queues(
+async def test_renewals_are_batched_and_bypass_full_queues(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 21: while the node refuses all else, and the client's operations wait."""
+    """The node rejects all other requests, and the client's limiter blocks all operations (invariant 21)."""
     leases = [kv.lease(6) for _ in range(200)]
     await asyncio.gather(*(lease.id_for("k") for lease in leases))
     monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 0)
@@ -114,10 +114,10 @@ async def test_renewals_of_many_are_few_entries_and_pass_full_queues(
 
 
 @on_simulated_cluster()
-async def test_many_keys_that_expire_at_once_are_collected_as_fast(
+async def test_keys_that_expire_together_are_deleted_and_garbage_collected_promptly(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Entry follows entry, and then the shard is quiet again."""
+    """The leader proposes the entries back to back, and the shard is idle afterwards."""
     monkeypatch.setattr(limits, "EXPIRE_MAX", 4)
     monkeypatch.setattr(limits, "COLLECT_TOMBSTONES_MAX", 16)
     machine = cluster.node("n1").replicas[0].machine
@@ -130,8 +130,8 @@ async def test_many_keys_that_expire_at_once_are_collected_as_fast(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_sequential_keys_sort_the_newest_first(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Their names are in the answers."""
+async def test_sequential_keys_sort_newest_first(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Each put returns the key that it created."""
     keys = [(await kv.put("{log}/", "v", sequential=True)).key for _ in range(20)]
     assert [item.key async for item in kv.range(reverse=True)] == keys
 
@@ -149,22 +149,22 @@ async def test_sequential_keys_sort_the_newest_first(cluster: SimulatedCluster, 
     ],
 )
 @on_simulated_cluster(nodes=1)
-async def test_put_with_an_impossible_end_names_the_field(
+async def test_put_with_invalid_expiry_options_names_the_field(
     cluster: SimulatedCluster, kv: AsyncClient, options: Any, field: str
 ) -> None:
-    """A time of 0 does not mean for ever."""
-    with pytest.raises(errors.InvalidArgument) as refused:
+    """A TTL of 0 is invalid and does not mean that the key never expires."""
+    with pytest.raises(errors.InvalidArgument) as rejected:
         await kv.put("k", "v", **options)
-    assert refused.value.field == field
+    assert rejected.value.field == field
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 @on_simulated_cluster(shards=2)
-async def test_key_that_transactions_keep_reading_ends_all_the_same(
+async def test_key_expires_although_transactions_keep_reading_it(
     cluster: SimulatedCluster, kv: AsyncClient, is_revoked: bool
 ) -> None:
-    """Their shared locks overlap."""
+    """The transactions' shared locks overlap, so the key is never unlocked by chance."""
     lease = kv.lease(60)
     began = cluster.loop.now
     await (kv.put("k", "v", lease=lease) if is_revoked else kv.put("k", "v", ttl=0.1))

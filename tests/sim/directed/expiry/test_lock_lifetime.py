@@ -1,4 +1,7 @@
-"""The lifetime of a lock: other tasks, cancellation, garbage collection, outages and tries. Whole nodes, virtual time."""
+"""Tests a lock's lifetime across tasks, cancellation, garbage collection and outages.
+
+The SDK runs against a simulated cluster.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 async def outage(cluster: SimulatedCluster, seconds: float) -> None:
-    """Stop all nodes, and start them again after `seconds`."""
+    """Kill all nodes, and start them again after `seconds`."""
     for sim in cluster.nodes.values():
         sim.kill()
     await asyncio.sleep(seconds)
@@ -35,7 +38,7 @@ async def test_lock_outlives_the_task_that_entered_it(cluster: SimulatedCluster,
 
 
 @on_simulated_cluster(nodes=1)
-async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(
+async def test_lock_entered_by_a_finished_task_reports_its_loss_on_exit(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """There is no task to cancel, so leaving the block raises."""
@@ -49,7 +52,7 @@ async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(
 
 @on_simulated_cluster(nodes=1)
 async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The object can be used again, is not reentrant, and can be released by another task."""
+    """The lock object is reusable, is not reentrant, and can be released by another task."""
     lock = kv.lock("job")
     other = kv.lock("job")
     assert (await lock.locked(), lock.owned()) == (False, False)
@@ -72,7 +75,7 @@ async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluste
 async def test_acquired_lock_that_is_lost_cancels_nothing_and_raises_at_release(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A second user of the same object waits for that release."""
+    """A second user of the same lock object waits for the release."""
     lock = kv.lock("job", ttl=5)
     await lock.acquire()
     second = asyncio.create_task(lock.acquire())
@@ -88,7 +91,7 @@ async def test_acquired_lock_that_is_lost_cancels_nothing_and_raises_at_release(
 async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """That is the loop `if not lock.owned(): lock.acquire()`. One release then frees the lock."""
+    """This supports the loop `if not lock.owned(): lock.acquire()`. One release then frees the lock."""
     lock = kv.lock("job", ttl=5)
     await lock.acquire()
     await kv.revoke_lease((await kv.lock_queue("job"))[0].lease)
@@ -99,7 +102,7 @@ async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_users_of_one_lock_object_take_turns_until_the_client_is_closed(
+async def test_tasks_sharing_a_lock_object_acquire_it_in_order_until_the_client_closes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A task that locks again at once does not overtake one that waits."""
@@ -125,7 +128,7 @@ async def test_users_of_one_lock_object_take_turns_until_the_client_is_closed(
 async def test_block_whose_lock_was_released_early_does_not_release_the_next_holder(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Both use the same object."""
+    """Both holders use the same lock object."""
     lock = kv.lock("job")
     async with lock:
         await lock.release()
@@ -139,7 +142,7 @@ async def test_block_whose_lock_was_released_early_does_not_release_the_next_hol
 async def test_holder_that_is_garbage_collected_is_released(
     cluster: SimulatedCluster, kv: AsyncClient, kind: str
 ) -> None:
-    """That does not take its TTL."""
+    """The release happens immediately, without waiting for the TTL."""
     holder: Any = kv.lease(60) if kind == "lease" else kv.lock("job", ttl=60)
     await (holder.acquire() if kind == "acquired" else holder.__aenter__())
     if kind == "lease":
@@ -156,7 +159,7 @@ async def test_holder_that_is_garbage_collected_is_released(
 async def test_lease_that_was_never_entered_lives_without_a_reference(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The application may keep only its id."""
+    """The application may keep only the lease's id."""
     await kv.put("k", "v", lease=await kv.lease(5).id_for("k"))
     gc.collect()
     await asyncio.sleep(12)
@@ -167,7 +170,7 @@ async def test_lease_that_was_never_entered_lives_without_a_reference(
 async def test_closing_a_client_releases_its_locks_and_leases(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Only a lock with a delay is left to expire."""
+    """Only a lock with a `lock_delay` is left to expire."""
     other = await cluster.client("other")
     lock = other.lock("job", ttl=60)
     delayed = other.lock("delayed", ttl=60, lock_delay=1)
@@ -183,7 +186,7 @@ async def test_closing_a_client_releases_its_locks_and_leases(
 async def test_release_inside_a_cancelled_scope_still_happens(
     cluster: SimulatedCluster, kv: AsyncClient, role: str
 ) -> None:
-    """An anyio scope cancels every await until it is left, also those of the cleanup."""
+    """An anyio scope cancels every await until it exits, including the awaits of the cleanup."""
     async with kv.lock("busy"):
         with anyio.move_on_after(0.5) as scope:
             async with contextlib.AsyncExitStack() as stack:
@@ -205,7 +208,7 @@ async def test_release_inside_a_cancelled_scope_still_happens(
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=8)
-async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(
+async def test_closing_leases_during_an_outage_takes_one_timeout_in_total(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The revocations continue in the background, and succeed when the cluster is back."""
@@ -226,7 +229,7 @@ async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(
 async def test_waiters_keep_their_order_through_an_outage_longer_than_their_ttl(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """One more arrives during the outage. Each gets a lock that it can rely on."""
+    """Another waiter arrives during the outage. No waiter loses the lock after acquiring it."""
     order = []
 
     async def work(number: int) -> None:
@@ -240,17 +243,17 @@ async def test_waiters_keep_their_order_through_an_outage_longer_than_their_ttl(
     for number in range(3):
         waiters.append(asyncio.create_task(work(number)))
         await asyncio.sleep(0.1)
-    away = asyncio.create_task(outage(cluster, 30))
+    downtime = asyncio.create_task(outage(cluster, 30))
     await asyncio.sleep(1)
-    await asyncio.gather(away, *waiters, work(3))
+    await asyncio.gather(downtime, *waiters, work(3))
     assert order == [0, 1, 2, 3]
 
 
 @on_simulated_cluster()
-async def test_waiter_whose_ticket_expires_joins_the_queue_again(
+async def test_waiter_whose_lock_key_expires_rejoins_the_queue(
     cluster: SimulatedCluster, kv: AsyncClient, caplog: Any
 ) -> None:
-    """It was cut off while the cluster kept running. It does not take the lock from the next holder."""
+    """The waiter is partitioned from a running cluster. It must not take the lock from the next holder."""
     first = kv.lock("job")
     await first.acquire()
 
@@ -273,10 +276,13 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_waiter_does_not_hold_before_its_lease_is_renewed(
+async def test_waiter_does_not_acquire_the_lock_before_its_lease_is_renewed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Its ticket reaches the head of the queue after its own deadline, so only a renewal can show that it lives."""
+    """The waiter reaches the head of the queue after its lease's local deadline has passed.
+
+    Only a successful renewal can prove that the lease is still alive.
+    """
     first = kv.lock("job", ttl=60)
     standby = kv.lock("job", ttl=5)
     await first.acquire()
@@ -306,7 +312,7 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(
 async def test_barrier_counts_a_party_once_across_an_outage(
     cluster: SimulatedCluster, kv: AsyncClient, trouble: str
 ) -> None:
-    """It keeps waiting whether its ticket survives or not."""
+    """Each party keeps waiting, whether or not its key survives."""
     parties = [asyncio.create_task(kv.barrier("phase", 3, ttl=5)) for _ in range(2)]
     await asyncio.sleep(1)
     if trouble == "outage":
@@ -321,10 +327,10 @@ async def test_barrier_counts_a_party_once_across_an_outage(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(
+async def test_barrier_does_not_count_a_key_whose_response_was_lost(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The party removes that ticket before it joins again. It would otherwise open a barrier for two by itself."""
+    """The party deletes its first key before it rejoins, or it would open a barrier for two by itself."""
     execute = kv._context.executor.execute
 
     async def lose_first_txn(call: Call, until: float) -> Any:
@@ -340,27 +346,29 @@ async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_party_that_was_counted_passes_although_its_ticket_is_lost(
+async def test_counted_party_passes_the_barrier_although_its_key_is_lost(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It learns of the loss before it sees the open gate. The other party does not come again."""
+    """The party notices the loss before it sees that the barrier opened. The other party has left."""
 
-    async def wait_for_loss(ticket: LockKey, *_: bytes) -> None:
-        await ticket.lease.lost.wait()
-        ticket.check()
+    async def wait_for_loss(lock_key: LockKey, *_: bytes) -> None:
+        await lock_key.lease.lost.wait()
+        lock_key.check()
 
     monkeypatch.setattr(LockKey, "wait", wait_for_loss)
     first = asyncio.create_task(kv.barrier("phase", 2, ttl=5))
     await asyncio.sleep(1)
     await kv.barrier("phase", 2)
-    (ticket,) = [item async for item in kv.range(prefix="barrier/{phase}/")]
-    await kv.revoke_lease(ticket.lease)
+    (lock_key,) = [item async for item in kv.range(prefix="barrier/{phase}/")]
+    await kv.revoke_lease(lock_key.lease)
     await asyncio.wait_for(first, 10)
 
 
 @on_simulated_cluster(nodes=1)
-async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """A try raises the error itself, because False would claim that the lock is held."""
+async def test_lock_timeout_during_an_outage_reports_the_outage(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A non-blocking acquire raises the error, because False would claim that the lock is held."""
     cluster.nodes["n1"].kill()
     with pytest.raises(errors.DeadlineExceeded, match="no response before the deadline"):
         await kv.lock("job").acquire(blocking=False)
@@ -373,28 +381,28 @@ async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedClust
 @pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "limit"), [(0, 1), (0.01, 1), (0, 2)])
 @on_simulated_cluster()
-async def test_tries_never_join_the_queue(
+async def test_try_acquire_never_joins_the_queue(
     cluster: SimulatedCluster, kv: AsyncClient, timeout: float, limit: int
 ) -> None:
-    """Of many at once `limit` succeed, and only they have written a ticket."""
-    async with kv.watch(prefix="lock/{job}/", kinds="put") as tickets:
+    """Exactly `limit` of many concurrent attempts succeed, and only those write a lock key."""
+    async with kv.watch(prefix="lock/{job}/", kinds="put") as lock_keys:
         for _ in range(3):
             locks = [kv.semaphore("job", limit) for _ in range(20)]
             won = await asyncio.gather(*(lock.acquire(wait_timeout=timeout) for lock in locks))
             assert sum(won) == limit
             for lock in filter(lambda lock: lock.owned(), locks):
-                assert (await tickets.next(1)) is not None
+                assert (await lock_keys.next(1)) is not None
                 await lock.release()
-            assert await tickets.next(1) is None
+            assert await lock_keys.next(1) is None
     assert await kv.count() == 0
 
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_renewal_that_hangs_is_repeated_on_a_new_connection(
+async def test_hung_renewal_is_retried_on_a_new_connection(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The application's connections are other ones, and stay."""
+    """The application's requests use separate connections, which stay open."""
     async with kv.lock("job", ttl=5):
         await asyncio.sleep(2)
         (hanging,) = kv._context.keepalive.pool.connections.values()

@@ -1,4 +1,7 @@
-"""Locks, semaphores, elections and barriers: the SDK on whole nodes, in virtual time. More in tests/golden/lock_*.txt."""
+"""Tests the SDK's locks, semaphores, elections and barriers on a simulated cluster.
+
+tests/golden/lock_*.txt has more cases.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 async def hold(kv: AsyncClient, seconds: float, limit: int = 1, **options: Any) -> None:
-    """The lock "job"."""
+    """Hold the semaphore "job" for `seconds`."""
     async with kv.semaphore("job", limit, ttl=5, **options):
         await asyncio.sleep(seconds)
 
@@ -21,33 +24,33 @@ async def hold(kv: AsyncClient, seconds: float, limit: int = 1, **options: Any) 
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 3])
 @on_simulated_cluster(shards=2)
-async def test_line_is_served_in_order_and_a_release_wakes_few(
+async def test_waiters_are_served_in_order_and_a_release_wakes_few(
     cluster: SimulatedCluster, kv: AsyncClient, limit: int
 ) -> None:
-    """Never more than `limit` hold, and so many do."""
+    """The number of concurrent holders reaches `limit` and never exceeds it."""
     tokens = []
-    inside = set()
-    most = 0
+    holders = set()
+    holders_max = 0
 
     async def work(number: int) -> None:
-        nonlocal most
+        nonlocal holders_max
         async with kv.semaphore("job", limit) as lock:
             tokens.append(lock.fencing_token)
-            inside.add(number)
-            most = max(most, len(inside))
+            holders.add(number)
+            holders_max = max(holders_max, len(holders))
             await asyncio.sleep(0.2 + len(tokens) * 0.03)
-            inside.remove(number)
+            holders.remove(number)
 
     await asyncio.gather(*map(work, range(20)))
-    assert (most, tokens[limit:]) == (limit, sorted(tokens)[limit:])
+    assert (holders_max, tokens[limit:]) == (limit, sorted(tokens)[limit:])
     assert cluster.node("n1").serving.watches.events_sent <= (20 - limit) * limit
 
 
 @on_simulated_cluster()
-async def test_holder_that_is_cut_off_is_cancelled_before_its_ticket_goes(
+async def test_partitioned_holder_is_cancelled_before_its_lock_key_expires(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """By its own clock; the task goes on as one that nobody has cancelled."""
+    """The holder detects the loss by its own clock. Afterwards its task has no pending cancellation."""
     cluster.outside(3, cluster.network.isolate, "c")
     with pytest.raises(LockLost, match=r"lock/{job} is lost: it was not renewed within 5 s"):
         await hold(kv, 60)
@@ -55,8 +58,10 @@ async def test_holder_that_is_cut_off_is_cancelled_before_its_ticket_goes(
 
 
 @on_simulated_cluster()
-async def test_holder_that_only_wants_to_be_told_goes_on(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """`check` raises, the block does not."""
+async def test_holder_with_on_loss_notify_is_not_cancelled(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """`check` raises `LockLost`, but leaving the block does not."""
     async with kv.lock("job", ttl=5, on_loss="notify") as lock:
         cluster.network.isolate("c")
         assert (await lock.lost.wait(4), await lock.lost.wait(1), lock.ttl_remaining) == (False, True, 0)
@@ -65,20 +70,20 @@ async def test_holder_that_only_wants_to_be_told_goes_on(cluster: SimulatedClust
 
 
 @on_simulated_cluster(nodes=1)
-async def test_body_that_blocked_for_too_long_raises_in_the_end(
+async def test_body_that_blocks_the_event_loop_past_the_ttl_raises_on_exit(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Nothing could renew, and nothing could cancel it."""
+    """While the event loop is blocked, the SDK can neither renew the lease nor cancel the body."""
     with pytest.raises(LockLost):
         async with kv.lock("job", ttl=5):
             cluster.loop.now += 6
 
 
 @on_simulated_cluster()
-async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(
+async def test_cancellation_at_any_point_leaves_no_lock_key(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Waiting or holding, and it is a cancellation that comes out."""
+    """The caller is cancelled while it waits or while it holds, and the cancellation propagates."""
     async with kv.lock("job"):
         for step in range(40):
             with pytest.raises(TimeoutError):
@@ -89,10 +94,10 @@ async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(
 
 
 @on_simulated_cluster()
-async def test_holder_behind_many_deleted_tickets_is_found(
+async def test_holder_is_found_among_many_deleted_lock_keys(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An empty page does not mean that nobody is ahead."""
+    """An empty page does not mean that the waiter has no predecessor."""
     monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
     async with kv.lock("job"):
         for _ in range(12):
@@ -102,8 +107,8 @@ async def test_holder_behind_many_deleted_tickets_is_found(
 
 
 @on_simulated_cluster()
-async def test_waiter_outlasts_a_cluster_that_is_away(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """For as long as its lease does; and a lock whose name begins alike is another one."""
+async def test_waiter_survives_a_cluster_outage(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The outage is shorter than the waiter's TTL. The lock "job/1" is independent of the lock "job"."""
 
     async def wait() -> None:
         async with kv.lock("job/1", wait_timeout=0, ttl=60), kv.lock("job", ttl=60):
@@ -121,8 +126,10 @@ async def test_waiter_outlasts_a_cluster_that_is_away(cluster: SimulatedCluster,
 
 
 @on_simulated_cluster()
-async def test_election_is_seen_leader_by_leader(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Candidates that only wait are not."""
+async def test_election_observer_sees_each_leader_in_order(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The observer does not see candidates that are still waiting."""
     leaders = kv.election("job").observe()
     assert await anext(leaders) is None
     first = asyncio.create_task(hold(kv, 1, value="ada"))
@@ -134,10 +141,10 @@ async def test_election_is_seen_leader_by_leader(cluster: SimulatedCluster, kv: 
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_barrier_lets_whole_parties_pass_round_after_round(
+async def test_barrier_releases_complete_groups_in_every_round(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Nobody is a round ahead; of seven that come at once one is left."""
+    """No party gets a round ahead. When seven parties arrive at a barrier for three, one times out."""
     rounds: list[int] = []
 
     async def party(slowness: float) -> None:
@@ -158,20 +165,20 @@ async def test_barrier_lets_whole_parties_pass_round_after_round(
     "options", [{"name": "a}b"}, {"ttl": 1}, {"lock_delay": -1}, {"wait_timeout": -1}, {"on_loss": "ignore"}]
 )
 @on_simulated_cluster(nodes=1)
-async def test_lock_with_wrong_arguments_names_the_field(
+async def test_lock_with_invalid_arguments_names_the_field(
     cluster: SimulatedCluster, kv: AsyncClient, options: Any
 ) -> None:
-    """Before anything is sent."""
-    with pytest.raises(errors.InvalidArgument) as refused:
+    """The SDK raises the error before it sends a request."""
+    with pytest.raises(errors.InvalidArgument) as rejected:
         kv.lock(**{"name": "job", **options})
-    assert [refused.value.field] == list(options)
+    assert [rejected.value.field] == list(options)
 
 
 @on_simulated_cluster()
-async def test_barrier_counts_nobody_twice_whose_ticket_lingers(
+async def test_barrier_does_not_count_a_lingering_key_twice(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Who opened it had a shorter lease."""
+    """The party that opened the barrier had a shorter lease than the dead party whose key remains."""
     await kv.put("barrier/{b}/~", "of one that has died", ttl=60)
     await kv.barrier("b", 2, ttl=5, wait_timeout=1)
     await asyncio.sleep(12)

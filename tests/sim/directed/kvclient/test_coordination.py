@@ -1,4 +1,4 @@
-"""Elections, semaphores, lease objects in writes, and event filters of the SDK."""
+"""Tests the SDK's elections, semaphores, lease objects in writes, and event filters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster(nodes=1)
-async def test_election_passes_the_leadership_on_when_the_leader_resigns(
+async def test_election_elects_the_next_candidate_when_the_leader_resigns(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     first = kv.election("job")

@@ -1,4 +1,4 @@
-"""The order of writes to one key in `put_many` and in a batch: the SDK on whole nodes, in virtual time."""
+"""Tests the order of writes to one key in `put_many` and in a batch, on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster()
-async def test_batch_does_not_send_a_write_behind_one_that_timed_out(
+async def test_batch_does_not_send_a_write_after_one_that_timed_out(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The first write could still overtake it, and each further write would wait for a timeout of its own."""
+    """The first write could still be applied last, and each later write would need its own timeout."""
     for name in ("n2", "n3"):
         cluster.nodes[name].kill()
     first, *later = await kv.batch().put("k", "1").put("k", "2").delete("k").run()
@@ -25,7 +25,7 @@ async def test_batch_does_not_send_a_write_behind_one_that_timed_out(
 
 @on_simulated_cluster()
 async def test_batch_timeout_covers_all_writes_of_a_key(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The writes that succeeded are a prefix, and the last ones were never sent."""
+    """The successful writes are a prefix of the batch, and the last writes are never sent."""
     batch = kv.batch()
     for number in range(200):
         batch.put("k", str(number))
@@ -39,7 +39,7 @@ async def test_batch_timeout_covers_all_writes_of_a_key(cluster: SimulatedCluste
 async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
     cluster: SimulatedCluster, kv: AsyncClient, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The older value goes to a node that is cut off and 0.4 s ahead, and the newer one to another node."""
+    """The older value goes to a partitioned node whose clock is 0.4 s ahead, and the newer one elsewhere."""
     cluster.cut_off("n3")
     cluster.nodes["n3"].clock_offset_ms += 400
     addresses = iter(cluster.config.cluster.members[name] for name in ("n3", "n2"))

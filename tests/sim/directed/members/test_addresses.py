@@ -1,4 +1,4 @@
-"""Tests of nodes that start at other addresses than the cluster map has, with whole nodes in virtual time."""
+"""Tests nodes that start at an address that differs from the cluster map, on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ NEW = {f"n{number}": f"127.0.0.2:{7400 + number}" for number in range(1, 6)}
 
 
 def restart(cluster: SimulatedCluster, addresses: dict[str, str]) -> None:
-    """Kill these nodes, and start them at these addresses."""
+    """Kill the nodes in `addresses`, and start each one at its given address."""
     for name in addresses:
         cluster.nodes[name].kill()
     cluster.move(addresses)
@@ -31,7 +31,7 @@ def restart(cluster: SimulatedCluster, addresses: dict[str, str]) -> None:
 
 
 async def settle(cluster: SimulatedCluster) -> None:
-    """Wait until all nodes have the same map, with the address that each node has, and call each other there."""
+    """Wait until all nodes agree on a map with the current addresses and reach each other there."""
     await cluster.until(lambda: not unsettled(cluster))
     nodes = [cluster.node(sim.name) for sim in cluster.live()]
     links = [link for node in nodes for link in node.core.detector.reachability.links.values()]
@@ -50,8 +50,8 @@ async def settle(cluster: SimulatedCluster) -> None:
     ],
     ids=["alone", "one", "all", "two swap", "all rotate"],
 )
-def test_the_map_follows_nodes_that_move(nodes: int, addresses: dict[str, str]) -> None:
-    """The data are served at the new addresses, and the log tells of the difference and of its end."""
+def test_cluster_map_is_updated_when_nodes_change_address(nodes: int, addresses: dict[str, str]) -> None:
+    """The nodes serve the data at the new addresses, and log both the mismatch and its resolution."""
 
     @on_simulated_cluster(nodes=nodes, shards=2)
     async def check(cluster: SimulatedCluster, kv: AsyncClient) -> None:
@@ -61,18 +61,18 @@ def test_the_map_follows_nodes_that_move(nodes: int, addresses: dict[str, str]) 
             await settle(cluster)
         async with await cluster.client("after") as after:
             assert (await after.get("key")).value == b"before"
-        told = [(line["log_level"], line.get("configured")) for line in logs if line.get("member") == "n1"]
-        assert ("warning", addresses["n1"]) in told
-        assert ("info", None) in told
+        logged = [(line["log_level"], line.get("configured")) for line in logs if line.get("member") == "n1"]
+        assert ("warning", addresses["n1"]) in logged
+        assert ("info", None) in logged
 
     check()
 
 
 @on_simulated_cluster(shards=3)
-async def test_a_client_follows_nodes_that_move_one_by_one(
+async def test_client_keeps_working_while_nodes_change_address_one_by_one(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Only the file of the node that moves is edited. In the end no address that the client was given is in use."""
+    """Only the moving node's configuration is edited. In the end, all of the client's seeds are stale."""
     cluster.listed = {name: dict(cluster.network.addresses) for name in cluster.nodes}
     for name in cluster.nodes:
         restart(cluster, {name: NEW[name]})
@@ -83,20 +83,20 @@ async def test_a_client_follows_nodes_that_move_one_by_one(
 
 
 @on_simulated_cluster(nodes=5, shards=5)
-async def test_nodes_that_the_other_files_lack_move_with_the_cluster(
+async def test_nodes_missing_from_other_configurations_move_with_the_cluster(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """n4 and n5 were added later: each knows the first three nodes, and no other file names it."""
+    """n4 and n5 were added later. Each lists the first three nodes, but no other node lists them."""
     cluster.listed = {node: {name: NEW[name] for name in ("n1", "n2", "n3")} for node in cluster.nodes}
     restart(cluster, NEW)
     await settle(cluster)
 
 
 @on_simulated_cluster()
-async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(
+async def test_restarted_node_finds_peers_that_moved_while_it_was_down(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Its map and its file have only old addresses of the others."""
+    """The node's cluster map and configuration have only the old addresses of its peers."""
     cluster.listed = {"n3": dict(cluster.network.addresses)}
     cluster.nodes["n3"].kill()
     restart(cluster, {"n1": NEW["n1"], "n2": NEW["n2"]})
@@ -106,10 +106,10 @@ async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(
 
 
 @on_simulated_cluster()
-async def test_a_stale_file_does_not_replace_a_working_address(
+async def test_stale_configuration_does_not_replace_a_working_address(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The file's address is tried only while n2 is down, and no client's request is forwarded there."""
+    """n1 tries the configured address only while n2 is down, and never forwards a request to it."""
     cluster.listed = {"n1": {**cluster.network.addresses, "n2": NEW["n2"]}}
     restart(cluster, {"n1": OLD["n1"]})
     node = cluster.node("n1")
@@ -126,10 +126,10 @@ async def test_a_stale_file_does_not_replace_a_working_address(
 
 
 @on_simulated_cluster()
-async def test_an_advertised_address_that_does_not_work_stays_out_of_the_map(
+async def test_unreachable_advertised_address_stays_out_of_the_cluster_map(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """n2 still listens at its old address, so it is called there, and `kvctl health` shows the difference."""
+    """n2 still listens at its old address, so peers call it there. `kvctl health` reports the mismatch."""
     restart(cluster, {"n2": NEW["n2"]})
     cluster.network.addresses["n2"] = OLD["n2"]
     await asyncio.sleep(10)
@@ -139,10 +139,10 @@ async def test_an_advertised_address_that_does_not_work_stays_out_of_the_map(
     assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
 
 
-def next_start_of(
+def clone_heartbeat(
     cluster: SimulatedCluster, name: str, address: str
 ) -> failure_detection_pb2.HeartbeatRequest:
-    """Return the first heartbeat to n1 from a copy of a node's data directory that is started at `address`."""
+    """Return the first heartbeat to n1 from a clone of the node `name` that starts at `address`."""
     node = cluster.node(name)
     request = failure_detection_pb2.HeartbeatRequest(
         address=address, lives=[*node.core.identity.marks, 12345]
@@ -153,11 +153,14 @@ def next_start_of(
 
 
 @on_simulated_cluster()
-async def test_a_copy_that_starts_elsewhere_does_not_displace_the_running_member(
+async def test_clone_at_another_address_does_not_displace_the_running_member(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The copy is up to date, so its marks do not give it away. It is refused at first, and then told to end."""
-    request = next_start_of(cluster, "n2", NEW["n2"])
+    """The cloned data directory is current, so its boot ids do not reveal it as a clone.
+
+    The clone first gets a retryable error, and then an error that makes it exit.
+    """
+    request = clone_heartbeat(cluster, "n2", NEW["n2"])
     node = cluster.node("n1")
     with pytest.raises(Unavailable, match="as soon as it is certain"):
         await node.peer_handler.handle(copy.copy(request))
@@ -170,18 +173,18 @@ async def test_a_copy_that_starts_elsewhere_does_not_displace_the_running_member
 
 
 @on_simulated_cluster()
-async def test_one_lost_heartbeat_does_not_let_a_copy_in(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The running member was heard a moment ago."""
+async def test_one_lost_heartbeat_does_not_admit_a_clone(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """n1 has received a message from the running member only a moment ago."""
     node = cluster.node("n1")
     cluster.cut_off("n2")
     await cluster.until(lambda: node.core.detector.reachability.links["n2"].is_failing)
     with pytest.raises(Unavailable):
-        await node.peer_handler.handle(next_start_of(cluster, "n2", NEW["n2"]))
+        await node.peer_handler.handle(clone_heartbeat(cluster, "n2", NEW["n2"]))
 
 
 @pytest.mark.parametrize(("name", "address"), [("n3", NEW["n3"]), ("n2", "no port")])
 @on_simulated_cluster()
-async def test_a_node_may_only_report_a_valid_address_of_its_own(
+async def test_node_may_only_report_a_valid_address_of_its_own(
     cluster: SimulatedCluster, kv: AsyncClient, name: str, address: str
 ) -> None:
     """With TLS the sender's name is bound to its certificate, so no member can move another."""
@@ -193,7 +196,7 @@ async def test_a_node_may_only_report_a_valid_address_of_its_own(
 
 
 @on_simulated_cluster()
-async def test_a_map_that_reaches_the_wrong_member_does_not_count_as_delivered(
+async def test_map_that_reaches_the_wrong_member_does_not_count_as_delivered(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """n2 answers at the address of n3, as it does while two nodes swap addresses."""

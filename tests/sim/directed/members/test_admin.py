@@ -1,4 +1,4 @@
-"""Tests of the advice that an operator receives when a change of the members cannot proceed."""
+"""Tests the advice that an operator receives when a membership change or an upgrade cannot proceed."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tests.support.node_services import cluster_service
 
 
 def admin(cluster: SimulatedCluster) -> MembersAdmin:
-    """Return the service of n1, which leads shard 0 at first."""
+    """Return the membership admin service of n1, the initial leader of shard 0."""
     return cluster_service(cluster.node("n1")).members
 
 
 @on_in_memory_cluster
-async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemoryCluster) -> None:
-    """The advice is the same whether their hosts refuse the connection or stay silent, which leaves the outcome unknown."""
+async def test_change_without_a_majority_names_the_unreachable_voters(cluster: InMemoryCluster) -> None:
+    """The advice is the same for refused connections and for timeouts, which leave the outcome unknown."""
     cluster.cut_off = {"n2", "n3"}
     await asyncio.sleep(5)
     for is_refused, error in ((True, NoLeader), (False, OutcomeUnknown)):
@@ -39,7 +39,7 @@ async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemo
 async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """n3 has come back with an empty directory, n4 is invited, and n5 has come without an invitation."""
+    """n3 has restarted with an empty directory, n4 is invited, and n5 asks to join without an invitation."""
     await admin(cluster).change(
         cluster_pb2.ChangeMembersRequest(add={"name": "n4", "address": "127.0.0.1:7404"})
     )
@@ -49,7 +49,9 @@ async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
             members_pb2.IntroduceRequest(message=sender, address=f"{name}:1")
         )
     listed = await admin(cluster).nodes(cluster_pb2.NodesRequest())
-    advice = [(one.member.name, one.waits_for.rpartition(": ")[2]) for one in listed.nodes if one.waits_for]
+    advice = [
+        (node.member.name, node.waits_for.rpartition(": ")[2]) for node in listed.nodes if node.waits_for
+    ]
     assert advice == [("n4", "start it"), ("n3", "kvctl node replace n3"), ("n5", "kvctl node add n5=n5:1")]
 
 
@@ -57,7 +59,7 @@ async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
 async def test_upgrade_is_not_finished_while_a_member_is_down(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """That member may still have the previous release, so no other member raises its data directory."""
+    """The down member may still run the previous release, so no member upgrades its data directory."""
     prepared: list[int] = []
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     for name in cluster.nodes:
@@ -70,10 +72,10 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
+async def test_upgrade_is_not_finished_if_a_member_cannot_upgrade_its_data_directory(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """The previous release would accept that directory, and then meet entries that it does not know."""
+    """The previous release would open that directory and then find entries that it cannot read."""
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_level", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):

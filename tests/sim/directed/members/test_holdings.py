@@ -1,4 +1,4 @@
-"""A shard leaves a node, and may come back while the node runs."""
+"""Tests removing a replica from a running node, and adding it back."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from tests.sim.workloads.txn import spread
 
 
 @on_simulated_cluster()
-async def test_replica_that_comes_back_gives_no_number_twice(
+async def test_readded_replica_does_not_reuse_a_sequence_number(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A write with the number of an earlier one would be acknowledged, and then dropped as its duplicate."""
+    """A write with a reused number would be acknowledged and then dropped as a duplicate."""
     node = cluster.node("n3")
-    holdings = node.membership.replica_manager
+    replica_manager = node.membership.replica_manager
     context = RequestContext(cluster.loop.now + 60)
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
     first = await node.kv.put(put, context)
     await cluster.until(lambda: not node.replicas[0].holder.size)
     cluster.cut_off("n3")
-    for _ in range(2):  # (Also one that leaves again before it knows.)
-        holdings.give_up(0)
-        await cluster.until(lambda: 0 in node.replicas or holdings.take(0, ("n1", "n2", "n3")))
+    for _ in range(2):  # The second pass removes a replica that has not yet learned its last sequence number.
+        replica_manager.give_up(0)
+        await cluster.until(lambda: 0 in node.replicas or replica_manager.take(0, ("n1", "n2", "n3")))
         node.core.replica_set.serve_if_due(node.replicas[0])
         with pytest.raises(Unavailable, match="has come back"):
             await node.kv.put(put, context)
@@ -44,10 +44,10 @@ async def test_replica_that_comes_back_gives_no_number_twice(
 
 
 @on_simulated_cluster(shards=2)
-async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(
+async def test_range_fails_with_a_retryable_error_when_its_replica_is_removed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Its part was ready to be read here, while another one was waited for."""
+    """Shard 0 is ready to be read locally, and is removed while the request waits for shard 1."""
     node = cluster.node("n3")
     node.replicas[1].awaits_repair = True
     await kv.put_many({f"k{number}": "v" for number in range(20)})
@@ -64,10 +64,10 @@ async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(
 
 
 @on_simulated_cluster()
-async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(
+async def test_flush_during_replica_removal_keeps_pending_writes_not_yet_handed_off(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Invariant 11: the writes fill segments of the log, which the flush cuts; nobody else has them."""
+    """No other node has the writes, and the flush deletes the WAL segments that hold them (invariant 11)."""
     node = cluster.node("n3")
     context = RequestContext(cluster.loop.now + 60)
     cluster.cut_off("n3")
@@ -84,10 +84,10 @@ async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(
 
 
 @on_simulated_cluster()
-async def test_shard_that_leaves_a_full_disk_keeps_its_rows_until_its_log_is_void(
+async def test_replica_removed_on_a_full_disk_keeps_its_rows_until_its_log_is_voided(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A log that goes on behind rows that are gone would be taken for damage: the node would never start again."""
+    """A log that continues from deleted rows would look corrupt, and the node could never start again."""
     node = cluster.node("n3")
     machine = cluster.nodes["n3"]
     for _ in range(3):
@@ -107,10 +107,10 @@ async def test_shard_that_leaves_a_full_disk_keeps_its_rows_until_its_log_is_voi
 
 
 @on_simulated_cluster()
-async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
+async def test_snapshot_for_a_removed_replica_is_not_installed(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its mark would stand in the log behind the one that voids it, over rows that are gone."""
+    """The snapshot marker would follow the WAL record that voids the log, and refer to deleted rows."""
     node = cluster.node("n3")
     machine = cluster.nodes["n3"]
     cluster.cut_off("n3")
@@ -134,10 +134,10 @@ async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
 
 
 @on_simulated_cluster()
-async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them(
+async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Should the shard come back, that would be a replica that seems to have everything, and has nothing."""
+    """If the shard were added back, its replica would appear up to date but have no data."""
     node = cluster.node("n3")
     await kv.put("k", "v")
     await cluster.until(lambda: node.replicas[0].machine.version(b"k"))
@@ -156,8 +156,8 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
 
 
 @on_simulated_cluster(shards=2)
-async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Whatever a leader has served, nothing keeps its replica with the shard's log entries and tables in memory."""
+async def test_removed_replica_is_garbage_collected(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """No feature that the leader has served may keep the replica, its log or its tables in memory."""
     node = cluster.node(cluster.leader(0).name)
     keys = spread(b"k", 2, 2)
     async with kv.watch(prefix="k") as changes, kv.lock("job"), kv.lease(20) as lease:
@@ -167,7 +167,8 @@ async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, k
         await changes.next()
         stub = backup_stub(cluster, node.me.node)
         await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
-    # A compiled replica takes no weak reference, so the test watches a callback that only the replica holds.
+    # A compiled replica does not support weak references, so the test tracks a callback that only the replica
+    # holds.
     node.replicas[0].on_configured = lambda replica: None
     alive = weakref.ref(node.replicas[0].on_configured)
     node.membership.replica_manager.give_up(0)

@@ -1,4 +1,4 @@
-"""Tests of what the remaining nodes keep of a member that was removed."""
+"""Tests the state that the remaining nodes keep about a removed member."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim.directed.steps import remove
 
 
 def keys_naming(name: str, root: object) -> Iterator[str]:
-    """Yield "Class.attribute" for each dictionary of the server under `root` that has a key with `name` in it."""
+    """Yield "Class.attribute" for each dictionary reachable from `root` that has `name` in a key."""
     seen: set[int] = set()
     queue: deque[tuple[str, object]] = deque([("", root)])
     while queue:
@@ -46,14 +46,17 @@ async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(
         await kv.put(f"key/{number}", "y", consistency="eventual", acks=3)
     await remove(cluster, "n4")
     kept = {where for sim in cluster.live() for where in keys_naming("n4", sim.node)}
-    assert kept == {"Cluster.members"}, "only the configuration file still lists it"
+    assert kept == {"Cluster.members"}, "only the configuration may still list the removed member"
 
 
 @on_simulated_cluster(nodes=4)
-async def test_a_replica_votes_although_a_voter_in_its_log_was_removed(
+async def test_replica_votes_although_a_voter_in_its_log_was_removed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """One voter misses the replacement of a second one. When it returns the third is down, and the new voter needs its vote."""
+    """One voter is down while a second voter is replaced.
+
+    When it returns, the third voter is down, and the new voter needs its vote.
+    """
     await kv.put("key", "before")
     third, removed, absent = sorted(cluster.node("n1").map.shards[0].now.voters)
     [successor] = (name for name in cluster.nodes if name not in (third, removed, absent))

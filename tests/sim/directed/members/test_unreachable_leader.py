@@ -1,4 +1,4 @@
-"""Tests of a node that calls its peers but cannot be called, with whole nodes in virtual time."""
+"""Tests a node that can call its peers but accepts no inbound calls, on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -17,16 +17,19 @@ from tests.support.node_services import cluster_service
 
 
 def terms(cluster: SimulatedCluster) -> list[int]:
-    """Return the term of shard 0 on each node that holds it."""
+    """Return the term of shard 0 on each live node that has a replica of it."""
     nodes = [cluster.node(sim.name) for sim in cluster.live()]
     return [node.replicas[0].raft.term for node in nodes if 0 in node.replicas]
 
 
 @on_simulated_cluster(shards=3)
-async def test_an_unreachable_leader_hands_over_once_and_is_reported(
+async def test_unreachable_leader_transfers_leadership_once_and_is_reported(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Clients are served by the other two nodes, no election follows, and the logs and `kvctl health` name the address."""
+    """The other two nodes serve clients without further elections.
+
+    The logs and `kvctl health` name the unreachable address.
+    """
     with capture_logs() as logs:
         cluster.network.set_callable("n1", False)
         await cluster.until(
@@ -52,10 +55,10 @@ async def test_an_unreachable_leader_hands_over_once_and_is_reported(
 
 
 @on_simulated_cluster()
-async def test_an_unreachable_node_gets_no_leadership_until_it_can_be_called(
+async def test_unreachable_node_gets_no_leadership_until_it_is_reachable(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """An idle leader has no failed append that would tell it. The transfer is refused, and works after the repair."""
+    """An idle leader has no failed append to warn it, but must still reject the transfer."""
     cluster.network.set_callable("n2", False)
     detector = cluster.node("n1").core.detector
     await cluster.until(lambda: not detector.healthy("n2"))
@@ -69,27 +72,27 @@ async def test_an_unreachable_node_gets_no_leadership_until_it_can_be_called(
 
 
 @on_simulated_cluster()
-async def test_an_unreachable_node_lets_the_others_campaign_first(
+async def test_unreachable_node_lets_the_others_campaign_first(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Its log is as long as theirs, and it is the preferred leader with the shortest election timeout."""
+    """The node's log is up to date, and as the preferred leader it has the shortest election timeout."""
     preferred = cluster.node("n1").replicas[0].raft.voters[0]
     cluster.network.set_callable(preferred, False)
     raft = cluster.node(preferred).replicas[0].raft
     await cluster.until(lambda: raft.is_unreachable and not raft.leader)
-    asked = 0
+    campaigns = 0
     for _ in range(10):
         raft.on_time(raft.deadline)
-        asked += bool(raft.out_send)
+        campaigns += bool(raft.out_send)
         raft.out_send.clear()
-    assert asked == 2
+    assert campaigns == 2
 
 
 @on_simulated_cluster()
-async def test_an_unreachable_leader_stays_if_the_others_cannot_call_each_other(
+async def test_unreachable_leader_stays_if_the_followers_cannot_reach_each_other(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Neither follower could win, so every handover would only interrupt the shard."""
+    """Neither follower could win an election, so a transfer would only interrupt the shard."""
     before = terms(cluster)
     cluster.network.partition(["n2"], ["n3"])
     cluster.network.set_callable("n1", False)
@@ -98,8 +101,8 @@ async def test_an_unreachable_leader_stays_if_the_others_cannot_call_each_other(
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
-def test_an_unreachable_node_leads_if_the_majority_needs_it(nodes: int) -> None:
-    """With two voters, or with the third one down, no other node can lead. That holds after a restart, too."""
+def test_unreachable_node_leads_if_the_majority_needs_it(nodes: int) -> None:
+    """With two voters, or with the third one down, no other node can lead, even after a restart."""
 
     @on_simulated_cluster(nodes=nodes)
     async def check(cluster: SimulatedCluster, kv: AsyncClient) -> None:
@@ -117,10 +120,10 @@ def test_an_unreachable_node_leads_if_the_majority_needs_it(nodes: int) -> None:
 
 
 @on_simulated_cluster()
-async def test_an_unreachable_node_leads_in_the_end_if_the_others_do_not_campaign(
+async def test_unreachable_node_eventually_leads_if_the_others_do_not_campaign(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Both other nodes are about to stop, which the unreachable one cannot see."""
+    """Both other nodes are shutting down, which the unreachable node cannot see."""
     raft = cluster.node("n1").replicas[0].raft
     for name in ("n2", "n3"):
         cluster.node(name).replicas[0].raft.on_leaving(cluster.loop.now)
@@ -133,10 +136,10 @@ async def test_an_unreachable_node_leads_in_the_end_if_the_others_do_not_campaig
 
 
 @on_simulated_cluster()
-async def test_a_restart_and_a_short_block_are_not_reported(
+async def test_restart_and_brief_block_are_not_reported_as_unreachable(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Neither the time in which a node was down nor two seconds without inbound calls count as being unreachable."""
+    """Neither a node's downtime nor 1.5 s without inbound calls counts as being unreachable."""
     with capture_logs() as logs:
         cluster.nodes["n2"].kill()
         await asyncio.sleep(10)

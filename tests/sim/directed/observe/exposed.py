@@ -1,4 +1,4 @@
-"""A node's metrics with everything there is to measure, and what was exposed, read back as Prometheus would."""
+"""Helpers that build a node's metrics with every collector and parse the exposition as Prometheus does."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 
 
 def histogram(*values_us: int) -> Histogram:
-    """With these values."""
-    made = Histogram()
+    """Return a histogram of the given values."""
+    result = Histogram()
     for value in values_us:
-        made.record(value)
-    return made
+        result.record(value)
+    return result
 
 
-class Recorded:
-    """A recorder, and the log's times."""
+class FakeRecorder:
+    """A fake with fixed data that stands in for both the request recorder and the WAL timings."""
 
     def __init__(self) -> None:
         self.latency = {
@@ -55,8 +55,8 @@ class Recorded:
         self.batch_sizes = histogram(1, 3, 200)
 
 
-class Wire:
-    """A server that counts."""
+class FakeServer:
+    """A fake gRPC server with fixed counters."""
 
     def __init__(self) -> None:
         self.in_flight = 1
@@ -67,14 +67,14 @@ class Wire:
         self.refusals = {"streams": 0, "memory": 2}
 
 
-def metrics_of(node: Node, recorded: Recorded | None = None) -> Metrics:
+def metrics_of(node: Node, recorded: FakeRecorder | None = None) -> Metrics:
     """Return the metrics of a node with every collector. Requests and WAL writes come from `recorded`."""
-    recorded = recorded or Recorded()
-    guard = Authenticator(node.config.security, Audit(node.loop))
-    guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
+    recorded = recorded or FakeRecorder()
+    authenticator = Authenticator(node.config.security, Audit(node.loop))
+    authenticator.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
     process_collectors = [
-        partial(collectors.collect_grpc, Wire()),
-        partial(collectors.collect_security, guard),
+        partial(collectors.collect_grpc, FakeServer()),
+        partial(collectors.collect_security, authenticator),
         partial(collectors.collect_process, LoopLag(asyncio.get_running_loop()), GcPauses()),
     ]
     with patch.multiple(node.env.telemetry, recorder=recorded, times=recorded):
@@ -82,20 +82,20 @@ def metrics_of(node: Node, recorded: Recorded | None = None) -> Metrics:
 
 
 def parsed(text: str) -> dict[str, Metric]:
-    """By name; strictly, as OpenMetrics has it."""
+    """Parse OpenMetrics text strictly, and return the metric families by name."""
     families = list(text_string_to_metric_families(text))
     found = {family.name: family for family in families}
     assert len(found) == len(families)
     return found
 
 
-def exposed(readings: Iterable[Sample]) -> dict[str, Metric]:
-    """The same of readings."""
-    return parsed(as_text(readings))
+def exposed(samples: Iterable[Sample]) -> dict[str, Metric]:
+    """Render samples as OpenMetrics text, and return the parsed metric families by name."""
+    return parsed(as_text(samples))
 
 
 def value(families: dict[str, Metric], name: str, **labels: str) -> float:
-    """The one sample with this name and these labels."""
+    """Return the value of the only sample with this name and these labels."""
     found = [
         sample.value
         for family in families.values()

@@ -1,4 +1,4 @@
-"""What a node's metrics are called, say and leave out: on whole nodes, read back with Prometheus's own parser."""
+"""Tests the names, labels and values of a node's metrics, read back with Prometheus's own parser."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvnode.runtime.request_context import RequestContext
 from kvnode.server import build_metrics
 from tests.sim.directed.observe.exposed import (
     EVENTUAL,
-    Recorded,
+    FakeRecorder,
     exposed,
     histogram,
     metrics_of,
@@ -45,12 +45,11 @@ LABELS = {
     "cluster": {"unit"},
     "transport": {"kvwire"},
 }
-"""Every value that a label may have here; of those that are not named, anything."""
+"""The allowed values of each label in these tests. A label that is not listed may have any value."""
 
 
 @on_in_memory_cluster
-async def test_metrics_of_a_leader_are_the_whole_catalogue(nodes: InMemoryCluster) -> None:
-    """Every family of the catalogue has values, and nothing is shown that is not in it."""
+async def test_leader_exposes_exactly_the_defined_metric_families(nodes: InMemoryCluster) -> None:
     node = nodes.leader(0)
     await nodes.until(
         lambda: all(replica.staleness(nodes.loop.time()) is not None for replica in node.replicas.values())
@@ -66,23 +65,23 @@ async def test_metrics_of_a_leader_are_the_whole_catalogue(nodes: InMemoryCluste
 
 
 @on_in_memory_cluster
-async def test_metrics_follow_the_conventions_of_prometheus(nodes: InMemoryCluster) -> None:
-    """Names in the project's space, base units at their ends, counters with _total, each with its words."""
+async def test_metrics_follow_prometheus_conventions(nodes: InMemoryCluster) -> None:
+    """Each family has its unit at the end of its name, the suffixes of its type, and a help text."""
     shown = exposed(metrics_of(nodes.leader(0)).read())
     for family in FAMILIES:
         metric = shown[family.name]
         assert (metric.type, metric.documentation, metric.unit) == (family.kind, family.help, family.unit)
         assert family.help.endswith(".")
         assert not family.name.endswith(("_total", "_info", "_count", "_sum", "_bucket"))
-        assert not any(f"_{unit}_" in family.name for unit in UNITS), f"{family.name}: the unit comes last"
+        assert not any(f"_{unit}_" in family.name for unit in UNITS), f"{family.name}: the unit must be last"
         suffixes = {"counter": ("_total",), "histogram": ("_bucket", "_count", "_sum"), "info": ("_info",)}
         names = {sample.name for sample in metric.samples}
         assert names == {family.name + suffix for suffix in suffixes.get(family.kind, ("",))}
 
 
 @on_in_memory_cluster
-async def test_metrics_labels_have_few_values_and_never_keys(nodes: InMemoryCluster) -> None:
-    """What clients choose, keys above all, makes no label; so the number of series has a bound."""
+async def test_labels_have_low_cardinality_and_never_contain_keys(nodes: InMemoryCluster) -> None:
+    """No label value comes from a client, so the number of series is bounded."""
     for number in range(40):
         await nodes.put(b"secret-%d" % number)
         await nodes.put(b"secret-%d" % number, consistency=EVENTUAL)
@@ -101,8 +100,8 @@ async def test_metrics_labels_have_few_values_and_never_keys(nodes: InMemoryClus
 
 
 @on_in_memory_cluster
-async def test_metrics_histograms_are_cumulative_and_in_seconds(nodes: InMemoryCluster) -> None:
-    """Buckets grow to +Inf, which is the count; the sum is in the family's unit."""
+async def test_histograms_are_cumulative_and_in_seconds(nodes: InMemoryCluster) -> None:
+    """The +Inf bucket equals the count, and the sum is in the family's unit."""
     shown = exposed(metrics_of(nodes.nodes["n1"]).read())
     for family in FAMILIES:
         if family.kind != "histogram":
@@ -131,8 +130,7 @@ async def test_metrics_histograms_are_cumulative_and_in_seconds(nodes: InMemoryC
 
 
 @on_in_memory_cluster
-async def test_metrics_of_requests_say_how_they_ended(nodes: InMemoryCluster) -> None:
-    """Counts by operation, consistency and outcome, as recorded."""
+async def test_requests_are_counted_by_operation_consistency_and_outcome(nodes: InMemoryCluster) -> None:
     shown = exposed(metrics_of(nodes.nodes["n1"]).read())
     put = {"operation": "put", "consistency": "strong"}
     assert value(shown, "kvnode_requests_total", outcome="OK", **put) == 2
@@ -141,13 +139,13 @@ async def test_metrics_of_requests_say_how_they_ended(nodes: InMemoryCluster) ->
 
 
 @on_in_memory_cluster
-async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMemoryCluster) -> None:
-    """An enumeration is open: a client may send any number, and all of them count as none."""
-    recorded = Recorded()
+async def test_unknown_consistency_values_share_one_series(nodes: InMemoryCluster) -> None:
+    """Protobuf enums are open, so a client may send any number. All unknown ones count as unspecified."""
+    recorded = FakeRecorder()
     metrics = metrics_of(nodes.nodes["n1"], recorded)
-    for invented in (0, 77, 78):
-        recorded.outcomes["put", invented, "INVALID_ARGUMENT"] = 5  # type: ignore[index]
-        recorded.latency["put", invented, ""] = histogram(10, 20)  # type: ignore[index]
+    for consistency in (0, 77, 78):
+        recorded.outcomes["put", consistency, "INVALID_ARGUMENT"] = 5  # type: ignore[index]
+        recorded.latency["put", consistency, ""] = histogram(10, 20)  # type: ignore[index]
     shown = exposed(metrics.read())
     assert value(shown, "kvnode_requests_total", consistency="unspecified") == 15
     assert value(shown, "kvnode_request_duration_seconds_count", consistency="unspecified") == 6
@@ -155,16 +153,16 @@ async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMe
 
 
 @on_in_memory_cluster
-async def test_metrics_without_a_server_leave_its_calls_out(nodes: InMemoryCluster) -> None:
-    """What is not measured has no series, rather than a zero that would be wrong."""
+async def test_grpc_metrics_are_omitted_without_a_server(nodes: InMemoryCluster) -> None:
+    """A quantity that is not measured has no series, because a zero would be wrong."""
     shown = exposed(build_metrics(nodes.nodes["n1"]).read())
     assert "kvnode_grpc_calls" not in shown
     assert "kvnode_shard_leader" in shown
 
 
 @on_in_memory_cluster
-async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluster) -> None:
-    """One leader a shard, whose election is counted where it was won; a write moves every replica's commit index."""
+async def test_replication_metrics_agree_across_nodes(nodes: InMemoryCluster) -> None:
+    """Each shard has one leader, which counts the election that it won. A write advances the commit index."""
     shown = {name: exposed(metrics_of(node).read()) for name, node in nodes.nodes.items()}
     for shard in map(str, range(SHARDS)):
         leads = {name for name in shown if value(shown[name], "kvnode_shard_leader", shard=shard)}
@@ -175,8 +173,10 @@ async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluste
         assert all(
             begun[name] >= value(shown[name], "kvnode_elections_won_total", shard=shard) for name in won
         )
-        assert all(value(one, "kvnode_shard_leader_known", shard=shard) == 1 for one in shown.values())
-        assert all(value(one, "kvnode_shard_term", shard=shard) >= 1 for one in shown.values())
+        assert all(
+            value(families, "kvnode_shard_leader_known", shard=shard) == 1 for families in shown.values()
+        )
+        assert all(value(families, "kvnode_shard_term", shard=shard) >= 1 for families in shown.values())
     shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
     before = value(exposed(metrics_of(leader).read()), "kvnode_shard_commit_index", shard=str(shard))
@@ -189,8 +189,7 @@ async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluste
 
 
 @on_in_memory_cluster
-async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: InMemoryCluster) -> None:
-    """Cut off, a leader's writes wait: the queue has their number, the followers lag by them, and its peers fall silent."""
+async def test_partitioned_leader_reports_queued_writes_lag_and_failed_peers(nodes: InMemoryCluster) -> None:
     shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
     name = leader.me.node
@@ -216,8 +215,7 @@ async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: InMemo
 
 
 @on_in_memory_cluster
-async def test_metrics_of_a_full_disk_say_so(nodes: InMemoryCluster) -> None:
-    """Out of space, and therefore not ACTIVE."""
+async def test_full_disk_is_reported_as_out_of_space_and_recovering(nodes: InMemoryCluster) -> None:
     node = nodes.nodes["n1"]
     assert value(exposed(metrics_of(node).read()), "kvnode_node_state", state="ACTIVE") == 1
     node.storage.driver.set_out_of_space(True)
@@ -229,8 +227,8 @@ async def test_metrics_of_a_full_disk_say_so(nodes: InMemoryCluster) -> None:
 
 
 @on_in_memory_cluster
-async def test_metrics_of_clocks_show_who_is_ahead(nodes: InMemoryCluster) -> None:
-    """A stamp ahead moves the clock ahead of the machine's; one too far ahead is only counted."""
+async def test_clock_metrics_report_peer_timestamps_that_are_ahead(nodes: InMemoryCluster) -> None:
+    """A timestamp within the skew limit advances the HLC. One beyond the limit is only counted."""
     node = nodes.nodes["n1"]
     wall_ms = node.env.wall_ms()
     node.peers.headers.observe(wall_ms + 300 << 16)
@@ -243,8 +241,8 @@ async def test_metrics_of_clocks_show_who_is_ahead(nodes: InMemoryCluster) -> No
 
 
 @on_in_memory_cluster
-async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes: InMemoryCluster) -> None:
-    """A transaction whose end does not come holds its locks at the leader, and ages there."""
+async def test_transaction_locks_are_counted_on_the_shard_leader(nodes: InMemoryCluster) -> None:
+    """An unresolved transaction keeps its locks, and its reported age grows."""
     shard_map = nodes.nodes["n1"].core.shard_map
     keys = {shard_map.shard_of(key): key for key in (b"k%d" % number for number in range(40))}
     first = keys[0]
@@ -258,8 +256,8 @@ async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes:
         nodes.nodes["n1"].kv, kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0)
     )
     shown = {name: exposed(metrics_of(node).read()) for name, node in nodes.nodes.items()}
-    held = {name: value(one, "kvnode_transactions_prepared") for name, one in shown.items()}
-    assert sum(held.values()) == 1  # The anchor's own share has ended with its decision.
+    held = {name: value(families, "kvnode_transactions_prepared") for name, families in shown.items()}
+    assert sum(held.values()) == 1  # The decision has already resolved the anchor shard's part.
     holder = next(name for name, count in held.items() if count)
     assert value(shown[holder], "kvnode_txn_locks") == 1
     started = nodes.loop.time()
@@ -268,14 +266,14 @@ async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes:
 
 
 @on_in_memory_cluster
-async def test_metrics_of_flushes_and_superseded_writes_grow(nodes: InMemoryCluster) -> None:
-    """A flush is counted with its duration; an eventual write that a strong one beats is superseded on every replica."""
+async def test_flushes_and_superseded_writes_are_counted(nodes: InMemoryCluster) -> None:
+    """An eventual write that loses to a strong write counts as superseded on every replica."""
     node = nodes.nodes["n1"]
     shard = node.core.shard_map.shard_of(b"k")
     await nodes.put(b"k", consistency=EVENTUAL)
     await nodes.put(b"k")
     await nodes.until(
-        lambda: all(one.replicas[shard].machine.superseded_total == 1 for one in nodes.nodes.values())
+        lambda: all(member.replicas[shard].machine.superseded_total == 1 for member in nodes.nodes.values())
     )
     assert await node.storage.flusher.flush()
     shown = exposed(metrics_of(node).read())
@@ -285,21 +283,23 @@ async def test_metrics_of_flushes_and_superseded_writes_grow(nodes: InMemoryClus
 
 
 @on_in_memory_cluster
-async def test_metrics_of_snapshots_count_at_both_ends(nodes: InMemoryCluster) -> None:
-    """A follower that was away for longer than the log remembers gets a snapshot: sent there, installed here."""
+async def test_snapshots_are_counted_on_sender_and_receiver(nodes: InMemoryCluster) -> None:
+    """The follower is partitioned until the leader has compacted the entries that it needs."""
     shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
-    away = next(node for node in nodes.nodes.values() if node is not leader)
-    nodes.cut_off = {away.me.node}
+    follower = next(node for node in nodes.nodes.values() if node is not leader)
+    nodes.cut_off = {follower.me.node}
     for _ in range(5):
         await nodes.put(b"k", at=leader.me.node)
     assert await leader.storage.flusher.flush()
     nodes.cut_off = set()
-    behind = leader.replicas[shard].applied
-    await nodes.until(lambda: away.replicas[shard].applied >= behind and not away.replicas[shard].installing)
+    target_index = leader.replicas[shard].applied
+    await nodes.until(
+        lambda: follower.replicas[shard].applied >= target_index and not follower.replicas[shard].installing
+    )
     await nodes.until(lambda: leader.peers.snapshots.sent > 0)
     sent = exposed(metrics_of(leader).read())
-    installed = exposed(metrics_of(away).read())
+    installed = exposed(metrics_of(follower).read())
     assert value(sent, "kvnode_snapshots_sent_total", outcome="ok") >= 1
     assert value(sent, "kvnode_snapshots_installed_total", outcome="ok") == 0
     assert value(installed, "kvnode_snapshots_installed_total", outcome="ok") >= 1
@@ -307,35 +307,34 @@ async def test_metrics_of_snapshots_count_at_both_ends(nodes: InMemoryCluster) -
 
 
 @on_in_memory_cluster
-async def test_readings_made_before_do_not_move_afterwards(nodes: InMemoryCluster) -> None:
-    """What was read is a copy: text may be made of it later, and elsewhere."""
-    recorded = Recorded()
+async def test_collected_samples_do_not_change_afterwards(nodes: InMemoryCluster) -> None:
+    """The samples are copies, so another thread can render them later."""
+    recorded = FakeRecorder()
     metrics = metrics_of(nodes.nodes["n1"], recorded)
-    readings = metrics.read()
+    samples = metrics.read()
     recorded.latency["get", EVENTUAL, ""].record(50)
-    shown = exposed(readings)
+    shown = exposed(samples)
     assert value(shown, "kvnode_request_duration_seconds_count", operation="get") == 1
     assert value(exposed(metrics.read()), "kvnode_request_duration_seconds_count", operation="get") == 2
 
 
 @on_in_memory_cluster
-async def test_metrics_as_text_are_openmetrics_of_the_moment_they_were_asked_for(
+async def test_metrics_text_is_openmetrics_with_the_values_at_call_time(
     nodes: InMemoryCluster,
 ) -> None:
-    """What `Cluster.Stats` answers: the values as they were then, made into text by another thread."""
+    """`Cluster.Stats` returns this text, which another thread renders after the values are collected."""
     metrics = metrics_of(nodes.nodes["n1"])
-    making = asyncio.ensure_future(metrics.text())
+    rendering = asyncio.ensure_future(metrics.text())
     await asyncio.sleep(0)
     nodes.nodes["n1"].storage.driver.set_out_of_space(True)
-    text = await making
+    text = await rendering
     nodes.nodes["n1"].storage.driver.set_out_of_space(False)
     assert text.endswith("# EOF\n")
     assert value(parsed(text), "kvnode_out_of_space") == 0
     assert value(parsed(text), "kvnode_node_info", node="n1") == 1
 
 
-def test_bounds_of_durations_grow_and_reach_ten_seconds() -> None:
-    """From a tenth of a millisecond to a default deadline."""
+def test_duration_buckets_increase_up_to_the_default_timeout() -> None:
     assert list(DURATION_BOUNDS_US) == sorted(set(DURATION_BOUNDS_US))
     assert (DURATION_BOUNDS_US[0], DURATION_BOUNDS_US[-1]) == (
         100,

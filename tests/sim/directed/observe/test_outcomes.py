@@ -1,4 +1,4 @@
-"""How requests that get no answer are counted: by who ended them."""
+"""Tests whether a cancelled request is counted as a timeout or as a cancellation by the client."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from kvnode.runtime.request_context import time_to_serve
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 
 DEADLINE_S = 0.4
-"""Before the leader gives up, since nobody follows it any more."""
-AT_THE_END_S = time_to_serve(DEADLINE_S) - 0.01
-"""Just before the node ends the request itself."""
+"""A timeout that expires before the partitioned leader steps down."""
+NEAR_DEADLINE_S = time_to_serve(DEADLINE_S) - 0.01
+"""The time just before the node would fail the request itself."""
 KEY = b"a"
 STRONG = kv_pb2.CONSISTENCY_STRONG
 
 
-class Call:
-    """What a servicer is given."""
+class FakeContext:
+    """A fake of the gRPC context that a servicer receives."""
 
     def invocation_metadata(self) -> tuple[()]:
         return ()
@@ -33,10 +33,10 @@ class Call:
 async def outcomes(
     nodes: InMemoryCluster, method: str, request: Any, cancelled_after: float
 ) -> dict[tuple[str, int, str], int]:
-    """Of a request to KEY's leader that cannot be answered, since nobody can be reached, and is cancelled."""
+    """Cancel a request to the partitioned leader of `KEY`, and return that node's outcome counters."""
     node = nodes.leader(nodes.nodes["n1"].core.shard_map.shard_of(KEY))
     nodes.cut_off |= set(nodes.nodes)
-    serving = asyncio.ensure_future(getattr(node.kv, method)(request, Call()))
+    serving = asyncio.ensure_future(getattr(node.kv, method)(request, FakeContext()))
     await asyncio.sleep(cancelled_after)
     serving.cancel()
     await asyncio.wait([serving])
@@ -45,22 +45,22 @@ async def outcomes(
 
 
 @on_in_memory_cluster
-async def test_cancellation_at_the_deadline_is_a_deadline_that_expired(nodes: InMemoryCluster) -> None:
-    """The transport's timer, and the caller's, ring some milliseconds before or after the moment that the handler knows."""
-    found = await outcomes(nodes, "Put", kv_pb2.PutRequest(key=KEY, value=b"b"), AT_THE_END_S)
+async def test_cancellation_near_the_deadline_counts_as_deadline_exceeded(nodes: InMemoryCluster) -> None:
+    """The timers of the transport and the client fire a few milliseconds off the handler's deadline."""
+    found = await outcomes(nodes, "Put", kv_pb2.PutRequest(key=KEY, value=b"b"), NEAR_DEADLINE_S)
     assert found == {("put", STRONG, "DEADLINE_EXCEEDED"): 1}
 
 
 @on_in_memory_cluster
-async def test_cancellation_long_before_the_deadline_is_the_callers(nodes: InMemoryCluster) -> None:
-    """Who gives up is not a failure of the cluster."""
+async def test_cancellation_long_before_the_deadline_counts_as_cancelled(nodes: InMemoryCluster) -> None:
+    """A client that cancels its request does not indicate a failure of the cluster."""
     found = await outcomes(nodes, "Put", kv_pb2.PutRequest(key=KEY, value=b"b"), DEADLINE_S / 2)
     assert found == {("put", STRONG, "CANCELLED"): 1}
 
 
 @on_in_memory_cluster
-async def test_batch_that_is_cancelled_counts_its_operations(nodes: InMemoryCluster) -> None:
-    """The SDK sends nearly everything in batches: a timeout of one is a timeout of each operation that had no answer."""
+async def test_cancelled_batch_counts_each_operation(nodes: InMemoryCluster) -> None:
+    """The SDK batches most operations, so a batch's timeout must count for each unfinished operation."""
     puts = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=KEY, value=b"b")) for _ in range(3)]
-    found = await outcomes(nodes, "Batch", kv_pb2.BatchRequest(operations=puts), AT_THE_END_S)
+    found = await outcomes(nodes, "Batch", kv_pb2.BatchRequest(operations=puts), NEAR_DEADLINE_S)
     assert found == {("batch", 0, "DEADLINE_EXCEEDED"): 1, ("put", STRONG, "DEADLINE_EXCEEDED"): 3}

@@ -1,4 +1,4 @@
-"""The end of a node that serves nobody any more: what is done in time, and what is left to the next start."""
+"""Tests that a node's shutdown meets its time limit and reports the steps that it skipped."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memor
 
 
 async def with_writes(nodes: InMemoryCluster) -> Node:
-    """A node that has applied writes and flushed none of them."""
+    """Return n1 after it has applied 20 writes and flushed none of them."""
     for number in range(20):
         await nodes.put(b"%d" % number)
     n1 = nodes.nodes["n1"]
@@ -24,12 +24,12 @@ async def with_writes(nodes: InMemoryCluster) -> Node:
 
 
 def rows(node: Node) -> int:
-    """How many keys the store has."""
+    """Return the number of keys in the node's store."""
     return sum(len(list(node.env.store.scan(shard, DATA, bytes([DATA[0] + 1])))) for shard in range(SHARDS))
 
 
 async def stop(nodes: InMemoryCluster, node: Node, within: float) -> tuple[bool, float, list[str]]:
-    """What it answers, how long it took, and its warnings."""
+    """Stop the node, and return the result of `stop`, the elapsed seconds and the logged warnings."""
     began = nodes.loop.time()
     with capture_logs() as logs:
         done = await node.stop(within)
@@ -39,7 +39,7 @@ async def stop(nodes: InMemoryCluster, node: Node, within: float) -> tuple[bool,
 
 @on_in_memory_cluster
 async def test_stop_flushes_and_closes(nodes: InMemoryCluster) -> None:
-    """All that was applied is in the store, and the next life's clock goes on here."""
+    """Every applied write is in the store afterwards."""
     n1 = await with_writes(nodes)
     done, took, warnings = await stop(nodes, n1, 2.0)
     assert (done, warnings) == (True, [])
@@ -50,17 +50,19 @@ async def test_stop_flushes_and_closes(nodes: InMemoryCluster) -> None:
 
 
 @pytest.mark.parametrize(
-    ("which", "seconds", "left_out"),
+    ("which", "seconds", "expected_warnings"),
     [
         ("log_worker", 0.7, ["WAL writes are stalled", "clock"]),
         ("store_worker", 0.5, ["the flush did not finish"]),
     ],
 )
-def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
-    which: str, seconds: float, left_out: list[str]
+def test_stop_with_a_hung_disk_finishes_in_time_and_reports_the_skipped_steps(
+    which: str, seconds: float, expected_warnings: list[str]
 ) -> None:
-    """The flush is a convenience: the log has everything that was acknowledged. Where only the store hangs, there is time left
-    for the log's last word."""
+    """The flush is optional, because the WAL has every acknowledged write.
+
+    If only the store hangs, there is still time to write the WAL's final record.
+    """
 
     @on_in_memory_cluster
     async def check(nodes: InMemoryCluster) -> None:
@@ -71,7 +73,7 @@ def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
         done, took, warnings = await stop(nodes, n1, 0.7)
         assert not done
         assert took == pytest.approx(seconds, abs=0.05)
-        assert all(part in warning for part, warning in zip(left_out, warnings, strict=True))
+        assert all(part in warning for part, warning in zip(expected_warnings, warnings, strict=True))
         assert rows(n1) == 0
         del nodes.nodes["n1"]
 
@@ -79,13 +81,13 @@ def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
 
 
 @on_in_memory_cluster
-async def test_stop_with_connections_that_do_not_close_is_in_good_order_all_the_same(
+async def test_stop_is_clean_although_peer_connections_do_not_close(
     nodes: InMemoryCluster,
 ) -> None:
-    """All is flushed and closed that matters; what is left ends with the process."""
+    """The data is flushed and closed. The remaining connections close when the process exits."""
     n1 = await with_writes(nodes)
     ended = asyncio.Event()
-    nodes.cut_off.add("n1")  # its server has ended
+    nodes.cut_off.add("n1")  # The node's server has already stopped.
     n1.peers.transport.close = ended.wait  # type: ignore[method-assign, assignment]
     done, took, warnings = await stop(nodes, n1, 0.7)
     assert done

@@ -1,4 +1,4 @@
-"""SIGHUP: what takes effect, and what is said to need a restart."""
+"""Tests which settings a reload (SIGHUP) applies, and which it reports as needing a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluste
 
 
 @pytest.fixture(autouse=True)
-def _logging_as_before() -> Iterator[None]:
+def _restore_logging() -> Iterator[None]:
     root = logging.getLogger()
     level = root.level
     yield
@@ -29,7 +29,7 @@ def _logging_as_before() -> Iterator[None]:
 
 
 def changed(config: Config, **sections: dict[str, Any]) -> Config:
-    """`config` with other values, validated as a whole."""
+    """Return a validated copy of `config` with the given values changed."""
     tree = config.model_dump()
     for section, values in sections.items():
         tree[section].update(values)
@@ -37,7 +37,7 @@ def changed(config: Config, **sections: dict[str, Any]) -> Config:
 
 
 def running(nodes: InMemoryCluster) -> reload.Running:
-    """One node, on a disk that has a quota."""
+    """Return the reload target for n1, with a disk object that supports a quota."""
     node = nodes.nodes["n1"]
     certificates = CertificateReloader(
         node.config, Authenticator(node.config.security, Audit(node.loop)), lambda: None
@@ -46,8 +46,8 @@ def running(nodes: InMemoryCluster) -> reload.Running:
 
 
 @on_in_memory_cluster
-async def test_reload_applies_each_setting_that_can_be(nodes: InMemoryCluster) -> None:
-    """Every one of `RELOADABLE` is changed, and counts where it is read."""
+async def test_reload_applies_every_reloadable_setting(nodes: InMemoryCluster) -> None:
+    """The test changes every setting in `RELOADABLE` and checks the components that use them."""
     target = running(nodes)
     node = target.node
     wanted = changed(
@@ -72,8 +72,11 @@ async def test_reload_applies_each_setting_that_can_be(nodes: InMemoryCluster) -
 
 
 @on_in_memory_cluster
-async def test_reload_leaves_what_fits_only_others_that_take_a_restart(nodes: InMemoryCluster) -> None:
-    """A quota for smaller segments is less than two of the present ones: the node would refuse writes until the restart."""
+async def test_reload_defers_a_setting_that_depends_on_one_needing_a_restart(nodes: InMemoryCluster) -> None:
+    """The new quota suits the new segment size, but is less than two of the current segments.
+
+    If the node applied it, it would reject writes until the restart.
+    """
     target = running(nodes)
     target.disk.quota_bytes = before = target.node.config.storage.quota_bytes
     wanted = changed(
@@ -92,8 +95,8 @@ async def test_reload_leaves_what_fits_only_others_that_take_a_restart(nodes: In
 
 
 @on_in_memory_cluster
-async def test_reload_names_what_takes_a_restart_each_time(nodes: InMemoryCluster) -> None:
-    """An election's time-outs were promised to the others: the node keeps its own, and says so again at the next reload."""
+async def test_every_reload_reports_the_settings_that_need_a_restart(nodes: InMemoryCluster) -> None:
+    """Peers rely on the node's election timeouts, so the node keeps the old values until it restarts."""
     target = running(nodes)
     before = target.node.config.election
     wanted = changed(target.node.config, election={"timeout_ms_min": 1234}, log={"level": "warning"})
@@ -105,8 +108,8 @@ async def test_reload_names_what_takes_a_restart_each_time(nodes: InMemoryCluste
 
 
 @on_in_memory_cluster
-async def test_reload_of_a_secret_notices_and_does_not_show_it(nodes: InMemoryCluster) -> None:
-    """A token that was exchanged: it takes a restart, and its text stands in no log."""
+async def test_reload_detects_a_changed_secret_without_revealing_it(nodes: InMemoryCluster) -> None:
+    """The new token needs a restart, and its text must not appear in the log."""
     target = running(nodes)
     wanted = changed(target.node.config, tracing={"otlp_headers": "authorization=Bearer hidden"})
     _, waiting = reload.apply(target, wanted)
@@ -115,7 +118,7 @@ async def test_reload_of_a_secret_notices_and_does_not_show_it(nodes: InMemoryCl
 
 
 def test_reloadable_settings_exist(tmp_path: Path) -> None:
-    """A setting that was renamed would never be applied again, silently."""
+    """A reload would silently stop applying a setting that was renamed."""
     config = Config.load(None, {}, {}, "local")
     for setting in reload.RELOADABLE:
         section, _, name = setting.partition(".")

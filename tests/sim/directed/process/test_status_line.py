@@ -1,4 +1,4 @@
-"""A node in one line."""
+"""Tests the one-line node status that `systemctl status` shows."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memor
 
 
 def line_of(node: Node) -> str:
-    """As `systemctl status` would show it."""
+    """Return the node's current status line."""
     return status_line(node.state, node.storage.driver.out_of_space, node.replicas, node.loop.time())
 
 
 @on_in_memory_cluster
 async def test_status_of_a_serving_node_has_role_term_and_lag(nodes: InMemoryCluster) -> None:
-    """What it leads, the highest term, and nothing that is wrong."""
+    """The line has the number of shards led and the highest term, and reports no problem."""
     await nodes.put(b"a")
     node = nodes.leader(0)
     await nodes.until(
@@ -26,8 +26,8 @@ async def test_status_of_a_serving_node_has_role_term_and_lag(nodes: InMemoryClu
 
 
 @on_in_memory_cluster
-async def test_status_of_a_node_cut_off_names_what_it_lacks(nodes: InMemoryCluster) -> None:
-    """Followers that hear nobody any more campaign: no leader is known; what they had grows old."""
+async def test_status_of_a_partitioned_node_lists_the_shards_without_a_leader(nodes: InMemoryCluster) -> None:
+    """The node's replicas stop receiving heartbeats and campaign, so they know no leader."""
     node = nodes.nodes["n3"]
     nodes.cut_off.add("n3")
     await nodes.until(lambda: not any(replica.raft.leader for replica in node.replicas.values()))
@@ -35,8 +35,7 @@ async def test_status_of_a_node_cut_off_names_what_it_lacks(nodes: InMemoryClust
 
 
 @on_in_memory_cluster
-async def test_status_of_a_node_with_a_full_disk_says_so(nodes: InMemoryCluster) -> None:
-    """Before anything else that is wrong."""
+async def test_status_reports_a_full_disk(nodes: InMemoryCluster) -> None:
     node = nodes.nodes["n1"]
     node.storage.driver.set_out_of_space(True, "a test's")
     assert "disk full: writes are refused" in line_of(node)

@@ -1,4 +1,4 @@
-"""A range whose shard moves away while it is read fails, instead of answering from a replica whose rows are being deleted."""
+"""Tests that a range read fails if its shard moves away, instead of reading partly deleted rows."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KEYS = 200
 async def test_count_fails_when_a_shard_moves_away(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, shard: int
 ) -> None:
-    """The count takes many turns of the event loop, and the rows are deleted during one of them."""
+    """The count spans many event loop iterations, and the rows are deleted during one of them."""
     monkeypatch.setattr(range_router, "SCAN_ROWS_PER_TURN", 1)
     await kv.put_many({f"k{number}": "v" for number in range(KEYS)})
     node = cluster.node("n3")
@@ -34,8 +34,7 @@ async def test_count_fails_when_a_shard_moves_away(
     for _ in range(10):
         await asyncio.sleep(0)
     node.membership.replica_manager.give_up(shard)
-    node.env.store.replace(
-        shard, NOTHING, ()
-    )  # Virtual time stands still during the count, so the store's thread would not run.
+    # Virtual time does not advance during the count, so the store's thread would not run.
+    node.env.store.replace(shard, NOTHING, ())
     with pytest.raises(NoLeader, match=f"shard {shard} has moved away"):
         pytest.fail(f"counted {(await counting).count} of {KEYS} keys")

@@ -1,4 +1,4 @@
-"""`run_in_transaction` uses its whole timeout, also while it waits in a key's queue."""
+"""Tests the timeout and the reservation of `run_in_transaction` in a key's contention queue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster()
-async def test_second_attempt_outlasts_a_shard_without_a_leader(
+async def test_second_attempt_survives_a_shard_without_a_leader(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The attempt after a conflict reads in calls of 4.5 s, and the outage is longer than one of them."""
@@ -29,9 +29,8 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(
     running = asyncio.create_task(kv.run_in_transaction(body, timeout=60))
     replica = cluster.node("n1").replicas[0]
     applied = replica.applied
-    while (
-        replica.applied < applied + 2 and not running.done()
-    ):  # The put, and the commit that conflicts with it.
+    # Wait for two entries: the put, and the commit that conflicts with it.
+    while replica.applied < applied + 2 and not running.done():
         await asyncio.sleep(0.00001)
     cluster.network.partition(["n1"], ["n2", "n3"])
     cluster.nodes["n2"].kill("the test")
@@ -43,10 +42,10 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(
 
 @pytest.mark.parametrize("fails", [False, True])
 @on_simulated_cluster(nodes=1)
-async def test_attempt_that_writes_nothing_gives_up_its_turn(
+async def test_attempt_that_writes_nothing_releases_its_reservation(
     cluster: SimulatedCluster, kv: AsyncClient, fails: bool
 ) -> None:
-    """The next transaction in the key's queue does not have to wait until the turn expires."""
+    """The next transaction in the key's queue does not have to wait for the reservation to expire."""
     turns = cluster.node("n1").serving.local.turns
     held: list[bool] = []
 

@@ -1,4 +1,4 @@
-"""What is done beside the callers' requests, and must not be felt by them."""
+"""Tests that background work, such as flushes and snapshots, does not slow down client requests."""
 
 from __future__ import annotations
 
@@ -21,33 +21,33 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 
 
-def test_work_has_one_share_while_callers_are_served_and_else_all_the_time() -> None:
-    """Slices of a millisecond, a share of a tenth."""
+def test_pacer_limits_work_to_its_share_only_while_requests_are_served() -> None:
+    """Each slice of work takes 1 ms, and the share is 10%."""
     now = 1.0
     served = 0
-    background = Pacer(lambda: now, lambda: served, 0.1)
-    assert background.pause(now - 0.001) == 0
+    pacer = Pacer(lambda: now, lambda: served, 0.1)
+    assert pacer.pause(now - 0.001) == 0
     served += 1
-    assert [background.pause(now - 0.001) for _ in range(2)] == pytest.approx([0.009, 0.019])
-    assert background.pause(now - 60) == pytest.approx(0.019 + COUNTED_MAX * 10)
+    assert [pacer.pause(now - 0.001) for _ in range(2)] == pytest.approx([0.009, 0.019])
+    assert pacer.pause(now - 60) == pytest.approx(0.019 + COUNTED_MAX * 10)
     now += IDLE_AFTER
-    assert background.pause(now - 0.001) == 0
+    assert pacer.pause(now - 0.001) == 0
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])
-def test_thread_rests_between_slices_unless_it_is_urgent(is_urgent: bool) -> None:
-    """As when memory is full: then it only lets the event loop have the interpreter."""
-    background = Pacer(count(1, 0.001).__next__, count().__next__, 0.1)
+def test_thread_sleeps_between_slices_unless_the_work_is_urgent(is_urgent: bool) -> None:
+    """Urgent work, such as flushing a full memtable, only yields the GIL to the event loop."""
+    pacer = Pacer(count(1, 0.001).__next__, count().__next__, 0.1)
     with patch("time.sleep") as sleep:
-        assert list(background.on_thread(range(100), lambda: is_urgent)) == list(range(100))
+        assert list(pacer.on_thread(range(100), lambda: is_urgent)) == list(range(100))
     assert (max(call.args[0] for call in sleep.call_args_list) == YIELD_S) == is_urgent
 
 
 @on_simulated_cluster(shards=1)
-async def test_peer_that_is_gone_is_not_sent_all_that_it_lacks_again_and_again(
+async def test_leader_probes_an_unreachable_follower_with_single_entries(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """That took the leader more time with each write."""
+    """Resending the whole backlog would cost the leader more time after every write."""
     cluster.cut_off("n3")
     await kv.put_many({f"key/{number}": "1" for number in range(50)})
     await asyncio.sleep(10)
@@ -59,22 +59,22 @@ async def test_peer_that_is_gone_is_not_sent_all_that_it_lacks_again_and_again(
 
 
 @on_simulated_cluster(shards=2)
-async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_and_log(
+async def test_flush_with_space_for_one_shard_keeps_the_other_in_memtable_and_wal(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Each has a transaction of its own."""
+    """Each shard is flushed in its own store transaction."""
     written = {b"key/%d" % number: bytes(2_000) for number in range(50)}
     await kv.put_many(written)
     node = cluster.node("n1")
     node.storage.flusher.memtable_size_bytes = 256 * 1024
     commit = node.env.store.commit
 
-    def only_the_first(rows: Any) -> None:
+    def commit_only_shard_0(rows: Any) -> None:
         if 1 in rows:
             raise OutOfSpace("full")
         commit(rows)
 
-    with patch.object(node.env.store, "commit", only_the_first):
+    with patch.object(node.env.store, "commit", commit_only_shard_0):
         assert not await node.storage.flusher.flush()
     assert [replica.flushed for replica in node.replicas.values()] == [node.replicas[0].applied, 0]
     assert await node.storage.flusher.flush()
@@ -82,10 +82,10 @@ async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_an
 
 
 @on_simulated_cluster(shards=1)
-async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(
+async def test_node_receiving_a_replica_gets_no_leadership_until_the_move_completes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Callers would wait for it."""
+    """The node is busy with the move, so it would delay client requests."""
     moving = ClusterMap(
         shards=[{"now": {"voters": ["n2"]}, "next": {"voters": ["n1", "n2"]}}, {"now": {"voters": ["n3"]}}]
     )
@@ -102,24 +102,24 @@ async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(
 
 
 @on_simulated_cluster()
-async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed(
+async def test_snapshot_overtaken_by_log_compaction_is_followed_by_an_unpaced_one(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """At the same pace the shard would lack a copy for as long as its writers go on."""
+    """With another paced snapshot, the shard would lack a replica for as long as the writes continue."""
     sender = cluster.node("n1")
     receiver = cluster.node("n3").peers.snapshots
     install = receiver._install
     sent = []
     installed = []
 
-    async def outrun() -> None:
+    async def write_and_compact() -> None:
         await kv.put_many({"a": "1", "b": "2"})
         await sender.storage.flusher.flush()
         sender.replicas[0].raft.log.compact(sender.replicas[0].flushed)
 
     async def install_late(*arguments: Any) -> None:
         if not receiver.installed:
-            await outrun()
+            await write_and_compact()
         await install(*arguments)
 
     def on_loop(slices: Any, *, is_urgent: bool) -> Any:
@@ -131,7 +131,7 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
         return rows
 
     cluster.cut_off("n3")
-    await outrun()
+    await write_and_compact()
     with (
         patch.object(receiver, "_install", install_late),
         patch.object(sender.peers.snapshots._pacer, "on_loop", on_loop),
@@ -144,8 +144,11 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
 
 @pytest.mark.slow
 @on_in_memory_cluster
-async def test_sign_of_life_costs_no_sync_of_its_own(nodes: InMemoryCluster) -> None:
-    """It is written with the clock's bound: an idle node's disk is not woken twice as often, and a full one's reserve lasts."""
+async def test_alive_record_needs_no_fsync_of_its_own(nodes: InMemoryCluster) -> None:
+    """The record is written together with the clock's upper bound.
+
+    This saves an idle node's disk from twice as many writes, and preserves the reserve of a full disk.
+    """
     driver = nodes.nodes["n1"].storage.driver
     await asyncio.sleep(5)
     before = driver.batches_written

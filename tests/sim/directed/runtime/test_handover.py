@@ -1,4 +1,4 @@
-"""How a node leaves its cluster: three whole nodes on virtual time."""
+"""Tests how a stopping node transfers its leaderships and fails its waiting calls."""
 
 from __future__ import annotations
 
@@ -20,41 +20,43 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
-def leads(node: Node) -> list[int]:
-    """The shards that a node leads."""
+def led_shards(node: Node) -> list[int]:
+    """Return the shards that the node leads."""
     return [shard for shard, replica in node.replicas.items() if replica.is_leader]
 
 
 async def lead_all(nodes: InMemoryCluster, name: str) -> Node:
-    """Has one node lead every shard."""
+    """Transfer the leadership of every shard to the node `name`, and return that node."""
     node = nodes.nodes[name]
     for shard in range(SHARDS):
         if (other := nodes.leader(shard)) is not node:
             leader.start_transfer(other.replicas[shard].raft, name, nodes.loop.time())
             other.storage.driver.wake(shard)
-    await nodes.until(lambda: len(leads(node)) == SHARDS)
+    await nodes.until(lambda: len(led_shards(node)) == SHARDS)
     await nodes.led()
     return node
 
 
-async def hears(nodes: InMemoryCluster, at: str, peer: str, state: message_pb2.NodeState) -> None:
-    """Waits until a node has heard of a peer's state."""
+async def wait_for_peer_state(
+    nodes: InMemoryCluster, at: str, peer: str, state: message_pb2.NodeState
+) -> None:
+    """Wait until the failure detector of the node `at` reports `peer` in `state`."""
     await nodes.until(lambda: nodes.nodes[at].core.detector.state(peer) == state)
 
 
-async def took(nodes: InMemoryCluster, node: Node) -> float:
-    """Has a node leave; the seconds."""
+async def timed_drain(nodes: InMemoryCluster, node: Node) -> float:
+    """Drain the node, and return the elapsed seconds."""
     began = nodes.loop.time()
     await node.drain()
     return nodes.loop.time() - began
 
 
 @on_in_memory_cluster
-async def test_node_that_leaves_gives_away_all_it_leads_and_writes_go_on(nodes: InMemoryCluster) -> None:
-    """At once, to nodes that serve; each of many callers, at the node itself, has its write acknowledged, and soon."""
+async def test_drain_transfers_all_leaderships_while_writes_continue(nodes: InMemoryCluster) -> None:
+    """Eight clients write through the draining node, and every write is acknowledged within 0.2 s."""
     n1 = await lead_all(nodes, "n1")
     for peer in ("n2", "n3"):
-        await hears(nodes, "n1", peer, ACTIVE)
+        await wait_for_peer_state(nodes, "n1", peer, ACTIVE)
     waits: list[float] = []
 
     async def write(caller: int) -> None:
@@ -65,8 +67,8 @@ async def test_node_that_leaves_gives_away_all_it_leads_and_writes_go_on(nodes: 
 
     callers = [asyncio.create_task(write(caller)) for caller in range(8)]
     await nodes.until(lambda: len(waits) > 100)
-    assert await took(nodes, n1) < 0.2
-    assert leads(n1) == []
+    assert await timed_drain(nodes, n1) < 0.2
+    assert led_shards(n1) == []
     assert n1.state == message_pb2.NODE_STATE_INACTIVE
     for caller in callers:
         await caller
@@ -74,50 +76,50 @@ async def test_node_that_leaves_gives_away_all_it_leads_and_writes_go_on(nodes: 
 
 
 @on_in_memory_cluster
-async def test_node_that_leaves_stays_and_serves_while_a_peer_catches_up(nodes: InMemoryCluster) -> None:
-    """Two of three must have a complete log when it goes; until then it is as it was."""
+async def test_draining_node_keeps_serving_while_a_peer_catches_up(nodes: InMemoryCluster) -> None:
+    """The two remaining nodes need complete logs, so the node stays active and keeps leading until then."""
     n1 = await lead_all(nodes, "n1")
     n3 = nodes.nodes["n3"]
     n3.replicas[0].installing = True
-    await hears(nodes, "n1", "n3", RECOVERING)
-    leaving = asyncio.create_task(n1.drain())
+    await wait_for_peer_state(nodes, "n1", "n3", RECOVERING)
+    draining = asyncio.create_task(n1.drain())
     await asyncio.sleep(0.8 * CATCH_UP_WAIT_MAX)
-    assert (len(leads(n1)), n1.state) == (SHARDS, ACTIVE)
+    assert (len(led_shards(n1)), n1.state) == (SHARDS, ACTIVE)
     await nodes.put(b"k")
     n3.replicas[0].installing = False
-    await hears(nodes, "n1", "n3", ACTIVE)
+    await wait_for_peer_state(nodes, "n1", "n3", ACTIVE)
     began = nodes.loop.time()
-    await leaving
+    await draining
     assert nodes.loop.time() - began < 0.2
-    assert leads(n1) == []
+    assert led_shards(n1) == []
 
 
 @on_in_memory_cluster
-async def test_node_that_leaves_waits_for_a_peer_no_longer_than_a_moment(nodes: InMemoryCluster) -> None:
-    """One that is full, say, is RECOVERING for days."""
+async def test_drain_waits_a_limited_time_for_a_recovering_peer(nodes: InMemoryCluster) -> None:
+    """A peer can be RECOVERING for days, for example if its disk is full."""
     n1 = await lead_all(nodes, "n1")
     n3 = nodes.nodes["n3"]
     n3.replicas[0].installing = True
-    await hears(nodes, "n1", "n3", RECOVERING)
-    assert CATCH_UP_WAIT_MAX <= await took(nodes, n1) < CATCH_UP_WAIT_MAX + 0.2
-    assert leads(n1) == []
+    await wait_for_peer_state(nodes, "n1", "n3", RECOVERING)
+    assert CATCH_UP_WAIT_MAX <= await timed_drain(nodes, n1) < CATCH_UP_WAIT_MAX + 0.2
+    assert led_shards(n1) == []
     n3.replicas[0].installing = False
 
 
 @on_in_memory_cluster
-async def test_leadership_that_is_refused_is_offered_to_the_other_follower(nodes: InMemoryCluster) -> None:
-    """n2 leaves, too, and n1 has not heard of it yet."""
+async def test_rejected_transfer_is_retried_with_the_other_follower(nodes: InMemoryCluster) -> None:
+    """n2 is draining too, and n1 does not know that yet."""
     n1 = await lead_all(nodes, "n1")
     n2 = nodes.nodes["n2"]
     for replica in n2.replicas.values():
         replica.raft.on_leaving(nodes.loop.time())
-    assert await took(nodes, n1) < 0.3
-    await nodes.until(lambda: len(leads(nodes.nodes["n3"])) == SHARDS)
+    assert await timed_drain(nodes, n1) < 0.3
+    await nodes.until(lambda: len(led_shards(nodes.nodes["n3"])) == SHARDS)
 
 
 @on_in_memory_cluster
-async def test_node_that_leaves_does_not_take_a_leadership_that_comes_then(nodes: InMemoryCluster) -> None:
-    """The leader, which hands it to the preferred replica, is refused, and takes writes again at once."""
+async def test_drained_node_rejects_a_leadership_transfer(nodes: InMemoryCluster) -> None:
+    """The leader abandons the transfer immediately, so that it can accept writes again."""
     await lead_all(nodes, "n2")
     n1 = nodes.nodes["n1"]
     n2 = nodes.nodes["n2"]
@@ -127,12 +129,12 @@ async def test_node_that_leaves_does_not_take_a_leadership_that_comes_then(nodes
     n2.storage.driver.wake(0)
     await nodes.until(lambda: n2.replicas[0].raft.transfer is None)
     assert nodes.loop.time() - began < 0.05
-    assert (leads(n1), len(leads(n2))) == ([], SHARDS)
+    assert (led_shards(n1), len(led_shards(n2))) == ([], SHARDS)
 
 
 @on_in_memory_cluster
-async def test_successor_that_died_ends_the_transfer(nodes: InMemoryCluster) -> None:
-    """A moment ago, so that nobody knows yet: writes do not wait for the whole time of a transfer."""
+async def test_transfer_is_aborted_when_the_target_is_dead(nodes: InMemoryCluster) -> None:
+    """The target's failure is not yet detected. Writes must not wait for the whole transfer timeout."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.add("n2")
     nodes.cut_off_is_dead = True
@@ -141,55 +143,57 @@ async def test_successor_that_died_ends_the_transfer(nodes: InMemoryCluster) -> 
     n1.storage.driver.wake(0)
     await nodes.until(lambda: n1.replicas[0].raft.transfer is None)
     assert nodes.loop.time() - began < 0.05
-    assert 0 in leads(n1)
+    assert 0 in led_shards(n1)
     nodes.cut_off.clear()
 
 
 @on_in_memory_cluster
-async def test_node_whose_peers_are_gone_leaves_in_time(nodes: InMemoryCluster) -> None:
-    """It cannot know whether they come back; the process must end all the same."""
+async def test_drain_finishes_in_time_without_reachable_peers(nodes: InMemoryCluster) -> None:
+    """The node cannot know whether its peers will return, but its process must still exit."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.update(("n2", "n3"))
-    assert await took(nodes, n1) <= LEAVE_MAX + 0.01
+    assert await timed_drain(nodes, n1) <= LEAVE_MAX + 0.01
     nodes.cut_off.clear()
 
 
 @on_in_memory_cluster
-async def test_calls_that_wait_at_a_node_that_stops_serving_are_answered_at_once(
+async def test_waiting_reads_fail_immediately_when_the_node_stops_serving(
     nodes: InMemoryCluster,
 ) -> None:
-    """A strong read and one of a session wait for entries, which do not come any more; neither do those that come then wait in
-    vain."""
+    """A strong read and a session read wait for entries that will not arrive.
+
+    Reads that arrive after the node has stopped serving also fail without waiting.
+    """
     await lead_all(nodes, "n1")
     n2 = nodes.nodes["n2"]
     for replica in n2.replicas.values():
-        replica.installing = True  # It takes no entries.
+        replica.installing = True  # The replica accepts no entries.
     ahead = await nodes.put(b"k")
     deadline = nodes.loop.time() + 5.0
     reads = [
-        kv_pb2.GetRequest(key=b"k", consistency=level, session=ahead.served.session)
-        for level in (kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION)
+        kv_pb2.GetRequest(key=b"k", consistency=consistency, session=ahead.served.session)
+        for consistency in (kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION)
     ]
 
-    def ask() -> list[asyncio.Task[Any]]:
+    def start_reads() -> list[asyncio.Task[Any]]:
         return [asyncio.create_task(n2.kv.get(read, RequestContext(deadline))) for read in reads]
 
-    waiting = ask()
+    waiting = start_reads()
     await asyncio.sleep(0.5)
-    assert not any(one.done() for one in waiting)
+    assert not any(task.done() for task in waiting)
     began = nodes.loop.time()
     n2.serving.local.stop_serving()
-    for one in [*waiting, *ask()]:
+    for task in [*waiting, *start_reads()]:
         with pytest.raises(Unavailable, match="is stopping"):
-            await one
+            await task
     assert nodes.loop.time() - began < 0.1
 
 
 @on_in_memory_cluster
-async def test_write_whose_fate_a_node_that_stops_will_not_hear_is_unknown_at_once(
+async def test_write_on_a_deposed_stopping_leader_fails_immediately_with_unknown_outcome(
     nodes: InMemoryCluster,
 ) -> None:
-    """It was deposed with the write in its log; the caller asks elsewhere, under the write's name."""
+    """The write is in the old leader's log. The client can retry elsewhere with the same request id."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.add("n1")
     writing = asyncio.create_task(nodes.put(b"k"))
@@ -205,17 +209,17 @@ async def test_write_whose_fate_a_node_that_stops_will_not_hear_is_unknown_at_on
 
 
 @on_in_memory_cluster
-async def test_write_of_a_leader_that_stops_without_a_majority_is_unknown_before_its_server_ends(
+async def test_write_on_a_stopping_leader_without_a_majority_fails_before_the_server_closes(
     nodes: InMemoryCluster,
 ) -> None:
-    """Nobody took over; the last moment to say so is a little before the calls are cut off."""
+    """The node is still the leader. It reports the unknown outcome just before its calls are aborted."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.add("n1")
     writing = asyncio.create_task(nodes.put(b"k"))
     await asyncio.sleep(0.1)
     began = nodes.loop.time()
     n1.serving.local.stop_serving()
-    assert len(leads(n1)) == SHARDS
+    assert len(led_shards(n1)) == SHARDS
     with pytest.raises(OutcomeUnknown):
         await writing
     assert nodes.loop.time() - began == pytest.approx(FATE_WAIT_MAX, abs=0.05)

@@ -1,4 +1,7 @@
-"""A crash between a snapshot's installation and its mark in the log loses no acknowledged write (invariant 1)."""
+"""Tests a crash after a snapshot is installed but before its marker is written to the WAL.
+
+No acknowledged write may be lost (invariant 1).
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,10 @@ from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
-async def crash_before_the_mark(
+async def crash_before_snapshot_marker(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Give n1 entries that a snapshot contradicts, and restart it after the snapshot's rows are stored."""
+    """Give n1 entries that conflict with a snapshot, and restart it after the snapshot's rows are stored."""
     n1 = cluster.node("n1")
     replica = n1.replicas[0]
     cluster.cut_off("n1")
@@ -37,10 +40,8 @@ async def crash_before_the_mark(
     )
     cluster.network.heal()
     await cluster.until(lambda: marks)
-    for sim in (
-        cluster.nodes["n1"],
-        cluster.leader(),
-    ):  # The simulated snapshot stream does not notice the end of n1.
+    # Restart the leader too, because the simulated snapshot stream does not notice that n1 crashed.
+    for sim in (cluster.nodes["n1"], cluster.leader()):
         sim.kill("the test")
         sim.start()
     await asyncio.sleep(5)
@@ -48,11 +49,11 @@ async def crash_before_the_mark(
 
 @pytest.mark.interpreted
 @on_simulated_cluster()
-async def test_write_survives_a_second_crash_after_a_snapshot_without_its_mark(
+async def test_write_survives_a_second_crash_after_a_snapshot_without_its_marker(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """n1 acknowledges the write with n2 alone, and is then the only holder of it in the next majority."""
-    await crash_before_the_mark(cluster, kv, monkeypatch)
+    """Only n1 and n2 acknowledge the write, and n1 is the only node of the next majority that has it."""
+    await crash_before_snapshot_marker(cluster, kv, monkeypatch)
     await cluster.transfer(0, "n2")
     cluster.nodes["n3"].kill("the test")
     await kv.put("acknowledged", "1")

@@ -1,4 +1,4 @@
-"""Invariant 27 for calls that are in flight when a right ends, and for nodes that have missed the change."""
+"""Tests that a revocation reaches calls in flight and nodes that missed the change (invariant 27)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.backups import backup_stub
 from tests.sim.workloads.revocation import PREFIX, SESSION, Admin, Token
 
-ENDINGS = {
+REVOCATIONS = {
     "token": "UNAUTHENTICATED",
     "user": "UNAUTHENTICATED",
     "role": "PERMISSION_DENIED",
@@ -26,8 +26,8 @@ ENDINGS = {
 }
 
 
-async def end_right(cluster: SimulatedCluster, admin: Admin, token: Token, how: str) -> None:
-    """Take the rights of the user `app` away in one of the `ENDINGS`."""
+async def revoke_access(cluster: SimulatedCluster, admin: Admin, token: Token, how: str) -> None:
+    """Revoke the access of the user `app` in the way `how`, which is a key of `REVOCATIONS`."""
     if how == "expiry":
         for sim in cluster.nodes.values():
             sim.clock_offset_ms += 2e9
@@ -41,12 +41,12 @@ async def end_right(cluster: SimulatedCluster, admin: Admin, token: Token, how: 
     assert await admin.change(**changes[how]) == []
 
 
-@pytest.mark.parametrize("how", ENDINGS)
+@pytest.mark.parametrize("how", REVOCATIONS)
 @on_simulated_cluster()
-async def test_waiting_reads_end_as_soon_as_the_right_ends(
+async def test_waiting_reads_fail_as_soon_as_access_is_revoked(
     cluster: SimulatedCluster, kv: AsyncClient, how: str
 ) -> None:
-    """Gets, ranges, counts and batches end on the leader and on a follower, although nothing wakes them."""
+    """Gets, ranges, counts and batches fail on the leader and on a follower, though no write wakes them."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
     session = await future_session(cluster)
@@ -62,10 +62,10 @@ async def test_waiting_reads_end_as_soon_as_the_right_ends(
             calls.append(stub.Range(request, **options))
         calls.append(stub.Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), **options))
     await cluster.until(lambda: cluster.node("n1").kv.in_flight == cluster.node("n2").kv.in_flight == 4)
-    await end_right(cluster, admin, token, how)
+    await revoke_access(cluster, admin, token, how)
     await cluster.until(lambda: all(call.done() for call in calls), within=0.1)
-    in_batch = "UNAVAILABLE" if how == "role" else ENDINGS[how]
-    assert [await outcome(call) for call in calls] == 2 * [*3 * [ENDINGS[how]], in_batch]
+    in_batch = "UNAVAILABLE" if how == "role" else REVOCATIONS[how]
+    assert [await outcome(call) for call in calls] == 2 * [*3 * [REVOCATIONS[how]], in_batch]
     assert cluster.node("n1").kv.in_flight == cluster.node("n2").kv.in_flight == 0
 
 
@@ -73,7 +73,7 @@ async def test_waiting_reads_end_as_soon_as_the_right_ends(
 async def test_read_is_not_answered_just_after_its_token_has_expired(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The answer is ready before the periodic check for expired credentials runs."""
+    """The response is ready before the periodic check for expired credentials runs."""
     token = await Admin(cluster).add_user("app", read=[PREFIX])
     request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster, 1))
     call = cluster.stub("n1").Get(request, metadata=token.metadata, timeout=20)
@@ -84,7 +84,7 @@ async def test_read_is_not_answered_just_after_its_token_has_expired(
 
 
 @on_simulated_cluster()
-async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(
+async def test_unrelated_access_change_does_not_disturb_a_waiting_read(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The user loses another prefix and another token."""
@@ -101,10 +101,10 @@ async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_writes_that_wait_for_a_lock_are_never_proposed(
+async def test_revoked_writes_waiting_for_a_lock_are_never_proposed(
     cluster: SimulatedCluster, kv: AsyncClient, node: str
 ) -> None:
-    """This holds on the leader, and for writes that a follower has forwarded."""
+    """The writes are sent either to the leader or through a follower."""
     admin = Admin(cluster)
     token = await admin.add_user("app", write=[PREFIX])
     local = cluster.node("n1").serving.local
@@ -127,7 +127,7 @@ async def test_writes_that_wait_for_a_lock_are_never_proposed(
 
 
 @on_simulated_cluster()
-async def test_fast_path_withholds_its_answers_and_does_not_call_a_proposed_write_refused(
+async def test_fast_path_withholds_responses_after_token_expiry_and_reports_a_proposed_write_as_unknown(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The write is in the leader's log when the token expires, and it takes effect."""
@@ -141,16 +141,16 @@ async def test_fast_path_withholds_its_answers_and_does_not_call_a_proposed_writ
     put = stub.Put(kv_pb2.PutRequest(key=KEY, value=b"proposed"), metadata=token.metadata, timeout=20)
     get = stub.Get(kv_pb2.GetRequest(key=KEY), metadata=token.metadata, timeout=20)
     await cluster.until(lambda: cluster.node("n1").kv.in_flight == 2)
-    await end_right(cluster, admin, token, "expiry")
+    await revoke_access(cluster, admin, token, "expiry")
     for follower in filter(None, followers):
         follower.resume()
     assert [await outcome(put), await outcome(get)] == ["OUTCOME_UNKNOWN", "UNAUTHENTICATED"]
     await cluster.until(lambda: cluster.node("n1").replicas[0].machine.version(KEY))
 
 
-@pytest.mark.parametrize("how", ENDINGS)
+@pytest.mark.parametrize("how", REVOCATIONS)
 @on_simulated_cluster()
-async def test_idle_watch_ends_as_soon_as_the_right_ends(
+async def test_idle_watch_closes_as_soon_as_access_is_revoked(
     cluster: SimulatedCluster, kv: AsyncClient, how: str
 ) -> None:
     """The node frees the watch without waiting for its next event."""
@@ -161,16 +161,16 @@ async def test_idle_watch_ends_as_soon_as_the_right_ends(
     await call.read()
     await asyncio.sleep(1)
     assert cluster.node("n2").serving.watches.count == 1
-    await end_right(cluster, admin, token, how)
+    await revoke_access(cluster, admin, token, how)
     await cluster.until(lambda: call.done() and not cluster.node("n2").serving.watches.count, within=0.1)
     assert await outcome(call) == "UNAVAILABLE"
 
 
 @on_simulated_cluster()
-async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(
+async def test_backup_read_fails_when_its_token_is_revoked(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The chunk is on its way from the shard's leader when the entry node learns of the revocation."""
+    """The chunk is in flight from the shard's leader when the entry node learns of the revocation."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[b""])
     stub = backup_stub(cluster, "n3")
@@ -186,10 +186,10 @@ async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(
 
 
 @on_simulated_cluster()
-async def test_admin_who_revokes_its_own_token_gets_the_answer(
+async def test_admin_that_revokes_its_own_token_gets_the_response(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The answer names the nodes that do not know of the revocation, so it must not be withheld."""
+    """The response lists the nodes that have not seen the revocation, so it must not be withheld."""
     admin = Admin(cluster)
     token = await admin.add_token("admin")
     stub: Any = access_pb2_grpc.AccessStub(admin.channel("n2"))
@@ -199,7 +199,7 @@ async def test_admin_who_revokes_its_own_token_gets_the_answer(
     assert response.changed
 
 
-# ---- nodes that have missed the change ------------------------------------------------------------------------------
+# Nodes that missed the change
 
 
 @pytest.mark.parametrize(
@@ -215,22 +215,25 @@ async def test_admin_who_revokes_its_own_token_gets_the_answer(
 async def test_rules_reach_a_node_through_any_peer(
     cluster: SimulatedCluster, kv: AsyncClient, cuts: list[tuple[str, str]]
 ) -> None:
-    """n4 holds no replica of shard 0. A node that no peer reaches stays uninformed, and the answer says so."""
+    """n4 has no replica of shard 0. If no peer reaches it, it keeps the old rules.
+
+    The response lists n4 as unconfirmed in every case.
+    """
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
     for source, target in cuts:
         cluster.network.cut(source, target)
-    untold = await admin.change(revoke_token=token.id)
+    unconfirmed = await admin.change(revoke_token=token.id)
     knows = cluster.node("n4").map.access.epoch == cluster.node("n1").map.access.epoch
     assert knows == any(not cluster.network.is_cut(name, "n4") for name in ("n2", "n3"))
-    assert untold == ["n4"]
+    assert unconfirmed == ["n4"]
 
 
 @on_simulated_cluster()
 async def test_node_confirms_a_map_only_when_it_is_durable(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The node has the map from a heartbeat already, but a crash would still make it forget the map."""
+    """The node already has the map from a heartbeat, but would still lose it in a crash."""
     node = cluster.node("n3")
     newer = successor(node.map)
     node.membership.controller.adopt(newer)
@@ -243,7 +246,7 @@ async def test_node_confirms_a_map_only_when_it_is_durable(
 async def test_rules_reach_a_node_that_answers_calls_but_makes_none(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The link to the leader of shard 0 is cut, so another peer has to send them."""
+    """The link to the leader of shard 0 is cut, so another peer has to send the rules."""
     cluster.node("n4").peers.heartbeats.stop()
     cluster.network.partition(["n1"], ["n4"])
     await Admin(cluster).change(set_role={"name": "app"})
@@ -271,7 +274,7 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
         if name != node:
             cluster.nodes[name].group.run(cluster.node(name).membership.controller.adopt, revoked)  # type: ignore[union-attr]
     cluster.network.cut("n1", node)
-    if node == "n3":  # The map must come with the read, so the heartbeats must not be faster.
+    if node == "n3":  # The map must arrive with the read, so heartbeats must not deliver it first.
         for name in ("n2", "n3"):
             cluster.node(name).peers.heartbeats.on_response = lambda peer, response: None
     assert (
@@ -284,7 +287,7 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
 async def test_forwarded_read_is_not_answered_under_older_rules(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The node that serves it does not know the user, so the entry node has to authorize it again."""
+    """The serving node does not know the user, so the entry node has to authorize the read again."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
     request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster))

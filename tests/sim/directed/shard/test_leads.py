@@ -1,4 +1,4 @@
-"""What a leader's heartbeat says of itself."""
+"""Tests the leader lease flag in a shard leader's heartbeat."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster(shards=1)
-async def test_leader_that_takes_a_lease_never_releases_its_followers(
+async def test_leader_with_a_lease_never_releases_its_followers(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """They could elect another while it still serves reads."""
+    """Released followers could elect another leader while this one still serves reads."""
     replica = cluster.node("n1").replicas[0]
     for has_lease in (True, False):
         replica.raft.settings = replace(replica.raft.settings, leader_lease=has_lease)

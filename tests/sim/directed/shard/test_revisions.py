@@ -1,4 +1,4 @@
-"""A revision names one value of a key, also where many eventual writes arrive together (invariant 30)."""
+"""Tests that a revision identifies one value of a key, even for batched eventual writes (invariant 30)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_each_eventual_increment_has_a_revision_of_its_own(
 
 @pytest.mark.parametrize("transaction_writes", [False, True])
 def test_writes_released_by_one_transaction_get_increasing_revisions(transaction_writes: bool) -> None:
-    """One of them is a deletion, and the last is superseded. Events, operation results and the stored key agree."""
+    """One write is a deletion, and the last is superseded. Events, write results and the stored key agree."""
     machine = Machine()
     machine.put(b"k")
     machine.prepare(txn(1), part(put(b"k") if transaction_writes else get(b"k"), get(b"other")))

@@ -1,4 +1,4 @@
-"""A sequential put never overwrites a key, and no number is given out twice (invariant 29)."""
+"""Tests that a sequential put never overwrites a key or reuses a number (invariant 29)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEQUENTIAL_PUT = Operation(put=kv_pb2.PutRequest(key=PREFIX, value=b"new", seque
 
 
 def put_sequentially(machine: Machine, **more: Any) -> bytes:
-    """Apply a sequential put, and return the name in the response."""
+    """Apply a sequential put, and return the key that it created."""
     result: Any = machine.do(
         Command(put=replication_pb2.PutCommand(key=PREFIX, value=b"new", sequential=True)), **more
     )
@@ -32,7 +32,7 @@ def put_sequentially(machine: Machine, **more: Any) -> bytes:
 async def test_new_keys_are_newer_than_imported_ones_and_replace_none(
     cluster: SimulatedCluster, kv: AsyncClient, how: str
 ) -> None:
-    """The imported numbers are just ahead of this shard's revision. Each answer names the key that was written."""
+    """The imported numbers are just ahead of the shard's revision. Each response has the created key."""
     imported = [sequential_key(PREFIX, number) for number in range(20, 30)]
     await kv.put_many(dict.fromkeys(imported, "old"))
     others = [Put(f"other/{number}", "") for number in range(4)] if how == "two phases" else []
@@ -48,8 +48,8 @@ async def test_new_keys_are_newer_than_imported_ones_and_replace_none(
     assert found == [(key, "old") for key in imported] + [(key, "new") for key in written]
 
 
-def test_numbers_stay_above_imported_ones_that_are_gone() -> None:
-    """The offset is part of flushes and snapshots, and a retry gets its first name."""
+def test_numbers_stay_above_deleted_imported_ones() -> None:
+    """The sequence offset survives flushes and snapshots, and a retry returns the original key."""
     machine = Machine()
     machine.put(sequential_key(PREFIX, 500))
     first = put_sequentially(machine, request=request(b"c", 1))
@@ -64,8 +64,8 @@ def test_numbers_stay_above_imported_ones_that_are_gone() -> None:
     assert put_sequentially(machine, request=request(b"c", 1)) == first
 
 
-def test_repeated_vote_keeps_its_name_after_the_offset_has_risen() -> None:
-    """The coordinator may hear either vote."""
+def test_repeated_prepare_returns_the_same_key_after_the_offset_increased() -> None:
+    """The coordinator may receive either of the two votes."""
     machine = Machine()
     vote: Any = machine.prepare(txn(1), part(SEQUENTIAL_PUT))
     machine.put(sequential_key(PREFIX, 500))
@@ -75,16 +75,16 @@ def test_repeated_vote_keeps_its_name_after_the_offset_has_risen() -> None:
     assert machine.value(vote.then[0].put.key) == b"new"
 
 
-def test_other_keys_under_the_prefix_do_not_move_the_numbers() -> None:
-    """Some of them end in 16 hexadecimal digits."""
+def test_other_keys_under_the_prefix_do_not_affect_the_numbers() -> None:
+    """Some of the other keys end in 16 hexadecimal digits, like sequential keys."""
     machine = Machine()
     for suffix in (b"0" * 16, b"c0ffee0123456789", b"ffab", b"ff" + b"0" * 15):
         machine.put(PREFIX + suffix)
     assert put_sequentially(machine) == sequential_key(PREFIX, machine.applied)
 
 
-def test_taken_name_is_skipped_where_the_search_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Too many other keys share the prefix to find the newest name, but nothing is overwritten."""
+def test_existing_key_is_skipped_when_the_scan_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Too many other keys share the prefix to find the newest number, but no key is overwritten."""
     monkeypatch.setattr(sequences, "SCAN_ROWS_MAX", 1)
     machine = Machine()
     for key in (PREFIX + b"ff1", sequential_key(PREFIX, 4), sequential_key(PREFIX, 5)):
@@ -94,10 +94,13 @@ def test_taken_name_is_skipped_where_the_search_gives_up(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("how", ["put", "transaction"])
 @on_simulated_cluster(nodes=1)
-async def test_sequential_put_waits_for_a_lock_on_its_full_name(
+async def test_sequential_put_waits_for_a_lock_on_its_generated_key(
     cluster: SimulatedCluster, kv: AsyncClient, how: str
 ) -> None:
-    """The locked range covers the names but not the bare prefix. The put must not fill the log with attempts meanwhile."""
+    """The locked range covers the generated keys but not the bare prefix.
+
+    The put must not fill the log with retries while it waits.
+    """
     node = cluster.node("n1")
     replica = node.replicas[0]
     locked = part(Operation(range=kv_pb2.RangeRequest(prefix=PREFIX + b"ff")))

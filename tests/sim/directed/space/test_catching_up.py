@@ -1,4 +1,4 @@
-"""Followers with a backlog, and logs with stalled shards, in virtual time: neither uses up the reserve (invariant 31)."""
+"""Tests that follower backlogs and stalled shards do not use up the disk reserve (invariant 31)."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
 
 
 def keys_of(shard: int, number: int) -> list[str]:
-    """Return that many keys of one of two shards."""
+    """Return `number` keys that belong to `shard` in a cluster of two shards."""
     return list(islice((key for n in count() if shard_of((key := f"key/{n}").encode(), 2) == shard), number))
 
 
-async def write_behind_its_back(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
-    """Write the keys while n3 is cut off, and let the leaders keep all entries, so that n3 is offered the whole backlog."""
+async def build_backlog(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
+    """Write the keys while n3 is partitioned, then heal the network.
+
+    The leaders retain all entries, so that they send n3 the whole backlog instead of a snapshot.
+    """
     await limit(cluster, SMALL, "n3")
     for name in ("n1", "n2"):
         cluster.node(name).storage.flusher._entries_retained = 10_000
@@ -32,11 +35,11 @@ async def write_behind_its_back(cluster: SimulatedCluster, kv: AsyncClient, keys
 
 
 @on_simulated_cluster(shards=2)
-async def test_follower_takes_a_backlog_that_fits_in_steps(
+async def test_follower_applies_a_backlog_that_fits_in_steps(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The backlog is larger than a log segment and the reserve, and needs no snapshot."""
-    await write_behind_its_back(cluster, kv, keys_of(0, 45))
+    """The backlog is larger than a WAL segment and the reserve, but needs no snapshot."""
+    await build_backlog(cluster, kv, keys_of(0, 45))
     assert cluster.node("n3").replicas[0].machine.keys == 45
     assert not cluster.node("n3").peers.snapshots.installed
 
@@ -50,7 +53,7 @@ async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_sh
     others = keys_of(1, 10)
     for key in others:
         await kv.put(key, VALUE)
-    await write_behind_its_back(cluster, kv, keys_of(0, 150))
+    await build_backlog(cluster, kv, keys_of(0, 150))
     await kv.put(others[0], VALUE)
     await asyncio.sleep(10)
     assert_reserve_is_left(cluster)
@@ -63,9 +66,9 @@ async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_sh
 async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The deletes lie behind puts that never fit, and the leader's log is not cut."""
+    """The deletes follow puts that will never fit, and the leader's log is not compacted."""
     keys = keys_of(0, 150)
-    await write_behind_its_back(cluster, kv, keys)
+    await build_backlog(cluster, kv, keys)
     await empty(cluster, kv, keys)
     await cluster.until(
         lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
@@ -75,10 +78,10 @@ async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_delet
 @pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 @on_simulated_cluster(shards=2)
-async def test_uncommitted_entry_does_not_keep_the_log_from_being_cut(
+async def test_uncommitted_entry_does_not_block_wal_truncation(
     cluster: SimulatedCluster, kv: AsyncClient, is_restarted: bool
 ) -> None:
-    """The other shard writes twice the disk's size through the log, and the stalled entry survives a power failure."""
+    """The other shard writes twice the disk's size to the WAL. The stalled entry survives a power loss."""
     await limit(cluster, SMALL)
     (stalled,), (busy,) = keys_of(0, 1), keys_of(1, 1)
     raft = cluster.node("n1").replicas[0].raft

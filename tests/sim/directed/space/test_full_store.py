@@ -1,4 +1,4 @@
-"""Whole nodes on small disks, in virtual time: a full store can always be emptied (invariant 31)."""
+"""Tests that a full store can always be emptied (invariant 31), on simulated nodes with small disks."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from tests.support.values import bytes_of
 
 MIB = 1 << 20
 SMALL = 5 * MIB
-"""Two log segments of 1 MiB, a limit of 2 MiB, and a reserve of 1 MiB."""
+"""A disk size that fits two WAL segments of 1 MiB, a data limit of 2 MiB, and a reserve of 1 MiB."""
 VALUE = bytes(40_000)
 
 
 async def limit(cluster: SimulatedCluster, capacity_bytes: int, *names: str) -> None:
-    """Give the named nodes, or all, a disk of that size, and wait until they have noticed it."""
+    """Set the disk size of the named nodes, or of all nodes, and wait until they have noticed it."""
     for name in names or cluster.nodes:
         cluster.nodes[name].limit_disk(capacity_bytes)
     await asyncio.sleep(1)
 
 
 async def fill(kv: AsyncClient, **options: Any) -> list[str]:
-    """Write keys until the cluster keeps rejecting them, and return them."""
+    """Write keys until the cluster keeps rejecting writes, and return the written keys."""
     keys: list[str] = []
     rejections = 0
     while rejections < 3:
@@ -54,7 +54,7 @@ async def fill(kv: AsyncClient, **options: Any) -> list[str]:
 
 
 async def eventually(write: Callable[[], Awaitable[object]]) -> None:
-    """Repeat a write until there is room for it."""
+    """Retry a write until there is space for it."""
     async with asyncio.timeout(60):
         while True:
             with suppress(NoSpace):
@@ -79,7 +79,7 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
 async def test_full_store_is_emptied_by_deletes(
     cluster: SimulatedCluster, kv: AsyncClient, consistency: str
 ) -> None:
-    """Deletes are accepted at the limit, and writes resume by themselves."""
+    """Deletes are accepted at the limit, and writes resume automatically."""
     await limit(cluster, SMALL)
     keys = await fill(kv, consistency=consistency)
     assert 1.7 * MIB < len(keys) * len(VALUE) < 2.2 * MIB
@@ -92,7 +92,7 @@ async def test_full_store_is_emptied_by_deletes(
 async def test_full_store_rejects_every_write_that_adds_data(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The fast path, the ordinary path, transactions and leases get the same answer, with the numbers."""
+    """The fast path, the slow path, transactions and leases fail with the same error, which has the sizes."""
     await limit(cluster, SMALL)
     keys = await fill(kv)
 
@@ -143,7 +143,7 @@ async def test_full_store_keeps_transactions_locks_and_elections_working(
 
 @on_simulated_cluster(nodes=1)
 async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Keys expire at the limit, without any client."""
+    """Keys expire while the store is full, without any client request."""
     await limit(cluster, SMALL)
     await fill(kv, ttl=20)
     await asyncio.sleep(25)
@@ -153,10 +153,10 @@ async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: As
 
 @pytest.mark.slow
 @on_simulated_cluster(nodes=1)
-async def test_full_store_cuts_its_log_under_endless_deletes(
+async def test_full_store_truncates_its_wal_under_continuous_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Deletes of missing keys write more to the log than the disk holds, well within one flush interval."""
+    """Deletes of missing keys write more to the WAL than the disk holds, within one flush interval."""
     await limit(cluster, SMALL)
     await fill(kv)
     log = cluster.node("n1").core.wal
@@ -176,7 +176,10 @@ async def test_full_store_cuts_its_log_under_endless_deletes(
 async def test_uncollected_tombstones_cannot_use_up_the_reserve(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A follower that takes no entries holds up collection. Deletes that free nothing stop, and real ones continue."""
+    """A follower that accepts no entries blocks garbage collection.
+
+    Deletes of missing keys are then rejected, and deletes of existing keys still succeed.
+    """
     await limit(cluster, SMALL)
     keys = await fill(kv)
     follower = next(name for name in cluster.nodes if name != cluster.leader().name)
@@ -194,7 +197,7 @@ async def test_uncollected_tombstones_cannot_use_up_the_reserve(
 
 @on_simulated_cluster()
 async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The followers' limit counts, so they can still commit deletes."""
+    """The leader respects the followers' limits, so that they can still commit deletes."""
     await limit(cluster, SMALL, "n2", "n3")
     keys = await fill(kv)
     with pytest.raises(NoSpace, match="full: n2, n3"):
@@ -207,7 +210,7 @@ async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedClust
 async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """It hands over its leadership and keeps its reserve, while the others fill up to their own limit."""
+    """The small node transfers its leadership and keeps its reserve, while the others fill up."""
     await limit(cluster, 8 * MIB)
     await limit(cluster, SMALL, "n1")
     keys = await fill(kv)
@@ -224,7 +227,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
 async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """It rejects a snapshot that would take its reserve, and keeps nothing of it."""
+    """The follower rejects a snapshot that would use its reserve, and removes the partial file."""
     await limit(cluster, 3 * MIB, "n3")
     cluster.nodes["n3"].kill("the test")
     await limit(cluster, SMALL, "n1", "n2")
@@ -239,10 +242,13 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
 
 @pytest.mark.interpreted
 @on_simulated_cluster()
-async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(
+async def test_snapshot_waiting_for_wal_space_does_not_block_flushes(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """On a full disk the snapshot's mark needs a flush to cut the log. That flush must keep the snapshot's rows."""
+    """On a full disk, the snapshot marker waits for a flush to truncate the WAL.
+
+    That flush must keep the snapshot's rows.
+    """
     sim = cluster.nodes["n3"]
     await kv.put("key", "old")
     await asyncio.sleep(0.5)
@@ -272,10 +278,10 @@ async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(
 
 @pytest.mark.slow
 @on_simulated_cluster(nodes=1)
-async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(
+async def test_node_restarted_on_an_exhausted_disk_recovers_by_itself(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Another program has taken the space of the log's next segment, and the only segment fills up."""
+    """Another program has taken the space for the next WAL segment, and the only segment fills up."""
     sim = cluster.nodes["n1"]
     await limit(cluster, SMALL)
     keys = await fill(kv)
@@ -310,8 +316,8 @@ async def test_deletes_are_accepted_while_flushes_do_not_fit(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_node_starts_although_its_log_is_exhausted(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """The running node has written small records until none fitted, and the disk has no byte left."""
+async def test_node_starts_although_its_wal_is_full(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The node has written small records until no more fit, and the disk has no free space."""
     sim = cluster.nodes["n1"]
     await kv.put("key", "value")
     log = cluster.node("n1").core.wal
@@ -329,7 +335,7 @@ async def test_node_starts_although_its_log_is_exhausted(cluster: SimulatedClust
 async def test_store_without_a_usable_limit_names_the_settings(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Deleting keys cannot help when the log's segments take the whole disk."""
+    """Deleting keys cannot help when the WAL segments take the whole disk."""
     await limit(cluster, 2 * MIB + 10_000)
     with pytest.raises(NoSpace, match=r"storage\.segment_size_bytes.*storage\.ballast_size_bytes") as raised:
         await kv.put("key", VALUE)
@@ -337,10 +343,8 @@ async def test_store_without_a_usable_limit_names_the_settings(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_revocation_waits_for_a_flush_that_is_behind(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """Its deletes would make the next flush larger than the space that is left."""
+async def test_lease_revocation_waits_for_a_lagging_flush(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The revocation's deletes would make the next flush larger than the free space."""
     stub = cluster.stub("n1")
     node = cluster.node("n1")
     granted = await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=600_000), timeout=2)
@@ -355,20 +359,20 @@ async def test_revocation_waits_for_a_flush_that_is_behind(
 
 
 @on_simulated_cluster(nodes=4, shards=4)
-async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
+async def test_replica_is_removed_although_its_rows_cannot_be_deleted_immediately(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """LMDB needs free pages even for a delete. The node tries again instead of stopping."""
+    """LMDB needs free pages even for a delete. The node retries instead of stopping."""
     store = cluster.nodes["n4"].store
-    holdings = cluster.node("n4").core.replica_set
+    replica_set = cluster.node("n4").core.replica_set
     store.size_bytes_max = -1
     removal = asyncio.ensure_future(remove(cluster, "n4"))
-    await cluster.until(lambda: not holdings.replicas)
+    await cluster.until(lambda: not replica_set.replicas)
     await asyncio.sleep(3)
-    assert holdings.stored
+    assert replica_set.stored
     store.size_bytes_max = MIB
     await removal
-    assert holdings.is_empty
+    assert replica_set.is_empty
 
 
 @pytest.mark.slow
@@ -376,7 +380,7 @@ async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
 async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A second snapshot waits for the first. If the first is abandoned, its file is removed and the second begins."""
+    """A second snapshot waits for the first. When the first is abandoned, its file is removed."""
     await limit(cluster, SMALL)
     await fill(kv)
     await asyncio.sleep(3)
@@ -400,10 +404,10 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
 
 
 @on_simulated_cluster()
-async def test_leader_hands_over_for_a_write_that_only_the_others_have_room_for(
+async def test_leader_transfers_leadership_for_a_write_that_fits_only_on_the_followers(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The leader is empty, so it is far from its limit, and it says that it is full while it cannot take the entry."""
+    """The leader is empty and far from its limit, but reports being full while the entry does not fit."""
     await limit(cluster, 3 * MIB, "n1")
     await kv.put("large", bytes(1_000_000))
     await asyncio.sleep(5)

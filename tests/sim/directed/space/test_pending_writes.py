@@ -1,4 +1,4 @@
-"""Pending eventual writes on small disks, in virtual time: they wait for room, and none is lost (invariant 31)."""
+"""Tests that pending eventual writes wait for disk space and are never lost (invariant 31)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, fill, limit
 
 
-async def fill_alone(
+async def fill_with_pending_writes(
     cluster: SimulatedCluster, name: str, value: bytes = VALUE, count_max: int = 500
 ) -> list[str]:
     """Send eventual puts to one node until it is full, and return the acknowledged keys."""
@@ -34,7 +34,7 @@ async def fill_alone(
 
 
 def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
-    """Require that every node can log, and has at least a third of its reserve."""
+    """Assert that every node can write to its WAL and has at least a third of its reserve left."""
     for name in cluster.nodes:
         node = cluster.node(name)
         capacity = node.storage.space.capacity
@@ -43,7 +43,7 @@ def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
 
 
 async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
-    """Delete each of the keys once a strong read shows it, and wait until no node holds a write or is full."""
+    """Delete each key once a strong read shows it, then wait until no node is full or has pending writes."""
     waiting = list(keys)
     async with asyncio.timeout(120):
         while waiting:
@@ -54,7 +54,11 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> 
     await empty(cluster, kv, [])
     await cluster.until(
         lambda: (
-            not any(one.holder.size for name in cluster.nodes for one in cluster.node(name).replicas.values())
+            not any(
+                replica.holder.size
+                for name in cluster.nodes
+                for replica in cluster.node(name).replicas.values()
+            )
         )
     )
 
@@ -64,10 +68,10 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> 
 async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The deletes that make room must not let collection supersede the writes that still wait."""
+    """The deletes that free space must not let garbage collection supersede the pending writes."""
     await limit(cluster, SMALL)
     cluster.cut_off("n3")
-    pending = await fill_alone(cluster, "n3")
+    pending = await fill_with_pending_writes(cluster, "n3")
     cluster.nodes["n3"].kill("the test")
     cluster.network.heal()
     keys = await fill(kv)
@@ -87,11 +91,11 @@ async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
 async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The reserve lets a few writes at a time into the log, and deleting those makes room for the next."""
+    """The reserve admits a few writes at a time to the log, and deleting those frees space for the next."""
     await limit(cluster, SMALL)
     cluster.network.partition(["n1"], ["n2"], ["n3"])
     await asyncio.sleep(3)
-    pending = [key for name in cluster.nodes for key in await fill_alone(cluster, name)]
+    pending = [key for name in cluster.nodes for key in await fill_with_pending_writes(cluster, name)]
     cluster.network.heal()
     await asyncio.sleep(6)
     assert_reserve_is_left(cluster)
@@ -100,13 +104,16 @@ async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_pending_writes_do_not_keep_the_tombstones_that_leave_no_room_for_them(
+async def test_pending_writes_do_not_block_gc_of_the_tombstones_that_take_their_space(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Deleting long keys with empty values frees nothing until they are collected, and collection waits for pending writes."""
+    """Deleting long keys with empty values frees no space until the tombstones are garbage-collected.
+
+    Garbage collection normally waits for pending writes, which would be a deadlock here.
+    """
     await limit(cluster, 3 * MIB)
     cluster.cut_off("n3")
-    await fill_alone(cluster, "n3")
+    await fill_with_pending_writes(cluster, "n3")
     cluster.nodes["n3"].kill("the test")
     cluster.network.heal()
     keys = [f"{number:0400}" for number in range(100)]
@@ -127,9 +134,9 @@ async def test_pending_writes_do_not_keep_the_tombstones_that_leave_no_room_for_
 async def test_pending_writes_count_once(
     cluster: SimulatedCluster, kv: AsyncClient, is_flushed: bool
 ) -> None:
-    """They are in use from the moment they are accepted, and a flush writes only those that the store lacks."""
+    """Pending writes count as used space once accepted, and a flush writes only those not yet stored."""
     cluster.cut_off("n3")
-    await fill_alone(cluster, "n3", count_max=10)
+    await fill_with_pending_writes(cluster, "n3", count_max=10)
     node = cluster.node("n3")
     if is_flushed:
         await node.storage.flusher.flush()
@@ -140,15 +147,15 @@ async def test_pending_writes_count_once(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_node_that_is_cut_off_with_an_uncommitted_entry_keeps_its_reserve(
+async def test_partitioned_node_with_an_uncommitted_entry_keeps_its_reserve(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """The entry keeps the log from being cut, and the node needs room in the log to learn that entry's fate."""
+    """The entry blocks WAL truncation, and the node needs WAL space to learn the entry's outcome."""
     await limit(cluster, 10 * MIB)
     cluster.cut_off("n1")
     with pytest.raises(grpc.RpcError):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
-    pending = await fill_alone(cluster, "n1")
+    pending = await fill_with_pending_writes(cluster, "n1")
     assert not cluster.node("n1").core.wal.is_short
     assert_reserve_is_left(cluster)
     cluster.network.heal()

@@ -1,4 +1,4 @@
-"""A node repacks a real LMDB store. The node runs in virtual time, and only its compaction uses that store."""
+"""Tests repacking and compacting a real LMDB store from a simulated node."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.sparse_store import make_sparse
 
 @contextmanager
 def sparse_store(cluster: SimulatedCluster, directory: Path) -> Iterator[tuple[LmdbStore, Compaction]]:
-    """Provide a store with partly empty pages, and make it the one that n1 repacks and compacts."""
+    """Yield a store with partly empty pages, and make n1 repack and compact it instead of its own."""
     compaction = cluster.node("n1").storage.compaction
     with closing(LmdbStore(directory, 64 * MIB)) as store:
         make_sparse(store)
@@ -32,7 +32,7 @@ def sparse_store(cluster: SimulatedCluster, directory: Path) -> Iterator[tuple[L
 async def test_node_repacks_when_it_is_full_and_no_reader_pins_pages(
     cluster: SimulatedCluster, kv: AsyncClient, tmp_path: Path
 ) -> None:
-    """Under a backup, a repack would only grow the file."""
+    """While a backup pins pages, a repack would only grow the file."""
     with sparse_store(cluster, tmp_path) as (store, _):
         await limit(cluster, SMALL)
         with store.snapshot(0):

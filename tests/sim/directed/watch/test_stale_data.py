@@ -1,4 +1,4 @@
-"""Session watches miss nothing, and mirrors that have stopped following say so. Whole nodes, virtual time."""
+"""Tests that session watches miss no change and that stopped mirrors raise instead of serving stale data."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ READS: dict[str, Callable[[AsyncSession], Any]] = {
 async def test_session_watch_starts_at_the_oldest_read(
     cluster: SimulatedCluster, kv: AsyncClient, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A later read of another key does not hide a change, also after the token has been passed on."""
+    """A later read of another key does not hide a change, even in a session created from the token."""
     if how == "forgotten":
         monkeypatch.setattr(_session_reads, "READS_MAX", 1)
     await kv.put_many({"{c}/a": "old", "{c}/b": "old"})
@@ -60,7 +60,7 @@ async def test_session_watch_starts_at_the_oldest_read(
 async def test_session_watch_after_a_paged_range_starts_at_its_first_page(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Reading everything again replaces that knowledge, so that a loop of reads and watches repeats nothing."""
+    """Reading the keys again advances the start, so a loop of reads and watches repeats no change."""
     await kv.put_many({f"user/{number:03}": "old" for number in range(600)})
     session = kv.session()
     async for item in session.range(prefix="user/"):
@@ -78,7 +78,7 @@ async def test_session_watch_after_a_paged_range_starts_at_its_first_page(
 async def test_session_watch_after_a_transaction_starts_where_it_read(
     cluster: SimulatedCluster, kv: AsyncClient, written: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The response to a retry is sent after later entries have been applied. The second key makes it span two shards."""
+    """The retry's response is sent after later entries were applied. The key "other" adds a second shard."""
     assert ((await kv.locate(written)).shard == (await kv.locate("{t}/n")).shard) == written.startswith("{t}")
     run = Connection.run
 
@@ -96,10 +96,10 @@ async def test_session_watch_after_a_transaction_starts_where_it_read(
 
 @pytest.mark.parametrize("end", ["mirror was closed", "client was closed", "task was cancelled"])
 @on_simulated_cluster(nodes=1)
-async def test_mirror_that_has_ended_raises_from_every_accessor(
+async def test_stopped_mirror_raises_from_every_accessor(
     cluster: SimulatedCluster, kv: AsyncClient, end: str
 ) -> None:
-    """So does `wait_for`, even if its condition is true."""
+    """`wait_for` raises too, even if its condition is true."""
     await kv.put("flag/a", "on")
     mirror = await kv.mirror("flag/").open()
     await asyncio.sleep(0.1)
@@ -114,7 +114,7 @@ async def test_mirror_that_has_ended_raises_from_every_accessor(
 
 
 def test_mirror_whose_event_loop_does_not_run_raises_from_every_accessor() -> None:
-    """It works again when the loop does."""
+    """The mirror works again when the event loop runs."""
     with simulated_cluster(nodes=1) as cluster:
 
         async def open_mirror() -> tuple[AsyncClient, Any]:
@@ -131,18 +131,18 @@ def test_mirror_whose_event_loop_does_not_run_raises_from_every_accessor() -> No
 
 
 @on_simulated_cluster(nodes=1)
-async def test_mirror_that_is_dropped_ends_but_a_task_that_waits_is_kept(
+async def test_unreferenced_mirror_is_closed_but_a_waiting_watch_task_survives(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """asyncio itself keeps only weak references to tasks."""
+    """asyncio keeps only weak references to tasks, so the SDK has to keep the waiting task alive."""
     seen = []
 
-    async def follow() -> None:
+    async def watch_key() -> None:
         async with kv.watch("k") as watch:
             seen.append(await watch.next())
 
     await kv.mirror("flag/").open()
-    asyncio.create_task(follow())  # noqa: RUF006
+    asyncio.create_task(watch_key())  # noqa: RUF006
     await asyncio.sleep(1)
     gc.collect()
     await asyncio.sleep(1)

@@ -1,4 +1,4 @@
-"""Watches and mirrors as applications use them: the SDK on whole nodes, in virtual time."""
+"""Tests watches and mirrors through the SDK on a simulated cluster."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
-async def told(watch: AsyncWatch, quiet_s: float = 1.0) -> list[Any]:
-    """All that comes, until nothing does for a while."""
+async def read_events(watch: AsyncWatch, quiet_s: float = 1.0) -> list[Any]:
+    """Return the watch's events until none arrives for `quiet_s` seconds."""
     changes = []
     while (change := await watch.next(wait_timeout=quiet_s)) is not None:
         changes.append(change)
     return changes
 
 
-def forget(cluster: SimulatedCluster, *names: str) -> None:
-    """These nodes have no history any more."""
+def clear_event_buffers(cluster: SimulatedCluster, *names: str) -> None:
+    """Clear the event buffers of the named nodes."""
     for replica in (replica for name in names for replica in cluster.node(name).replicas.values()):
         replica.machine.events.forget(1 << 60, replica.applied)
 
 
-async def missed(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:
-    """The token of a watch that has missed a put and a deletion."""
+async def outdated_token(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:
+    """Return the resume token of a watch that has missed a put and a deletion."""
     await kv.put_many({"same": "1", "changed": "1", "gone": "1"})
     async with kv.watch(prefix="") as watch:
         await kv.txn().then(Put("changed", "2")).commit()
@@ -51,69 +51,74 @@ async def missed(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:
     ],
 )
 @on_simulated_cluster(shards=3)
-async def test_watch_of_some_keys_tells_of_no_others(
+async def test_watch_delivers_only_matching_keys(
     cluster: SimulatedCluster, kv: AsyncClient, options: Any, keys: list[bytes]
 ) -> None:
-    """As events and as rows, from all shards."""
+    """The filter applies to both live events and the initial snapshot, on all shards."""
     async with kv.watch(**options) as events:
         await kv.put_many(dict.fromkeys((b"a", b"a\0", b"ab", b"a\xff", b"b", b"c"), "v"))
         async with kv.watch(**options, snapshot=True) as rows:
             for watch in (events, rows):
-                assert sorted(change.key for change in await told(watch)) == keys
+                assert sorted(change.key for change in await read_events(watch)) == keys
 
 
 @on_simulated_cluster()
-async def test_watch_with_options_gets_kinds_and_values_as_asked(
+async def test_watch_options_select_event_kinds_and_values(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Watches of the same key share nothing that they do not both want."""
+    """Two watches of the same key with different options do not affect each other."""
     async with (
         kv.watch("k", kinds="delete", with_previous=True) as deletions,
         kv.watch("k", keys_only=True) as keys,
     ):
         await kv.put("k", "v")
         await kv.delete("k")
-        assert [(one.kind, one.previous.value) for one in await told(deletions)] == [("delete", b"v")]
-        assert [(one.kind, one.value, one.previous) for one in await told(keys)] == [
+        assert [(event.kind, event.previous.value) for event in await read_events(deletions)] == [
+            ("delete", b"v")
+        ]
+        assert [(event.kind, event.value, event.previous) for event in await read_events(keys)] == [
             ("put", b"", None),
             ("delete", b"", None),
         ]
 
 
 @on_simulated_cluster()
-async def test_watch_of_a_session_begins_behind_what_that_has_read(
+async def test_session_watch_starts_after_the_sessions_last_operation(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Read, then watch: nothing in between is missed."""
+    """The watch delivers a change made between the session's write and the start of the watch."""
     session = kv.session()
     await session.put("k", "seen")
     await kv.put("k", "between")
     async with session.watch("k") as watch:
-        assert [change.text for change in await told(watch)] == ["between"]
+        assert [change.text for change in await read_events(watch)] == ["between"]
 
 
 @on_simulated_cluster()
-async def test_watch_whose_history_one_replica_has_goes_on_there(
+async def test_watch_resumes_on_the_replica_that_still_has_the_events(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Rows are the last resort."""
-    token = await missed(cluster, kv)
-    forget(cluster, "n1", "n2")
+    """A resync is the last resort."""
+    token = await outdated_token(cluster, kv)
+    clear_event_buffers(cluster, "n1", "n2")
     async with kv.watch(prefix="", resume_token=token) as watch:
-        assert [(one.kind, one.node) for one in await told(watch)] == [("put", "n3"), ("delete", "n3")]
+        assert [(event.kind, event.node) for event in await read_events(watch)] == [
+            ("put", "n3"),
+            ("delete", "n3"),
+        ]
 
 
 @on_simulated_cluster()
-async def test_watch_whose_history_nobody_has_gets_what_is_different(
+async def test_watch_resyncs_the_changed_keys_when_no_replica_has_the_events(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Or an error, if it prefers one; and who takes a `Resync` for a change hears what to do."""
-    token = await missed(cluster, kv)
-    forget(cluster, "n1", "n2", "n3")
+    """With `resync=False` the watch fails instead. Using a `Resync` as a change raises a helpful error."""
+    token = await outdated_token(cluster, kv)
+    clear_event_buffers(cluster, "n1", "n2", "n3")
     with pytest.raises(errors.Compacted):
         await kv.watch(prefix="", resume_token=token, resync=False).open()
     async with kv.watch(prefix="", resume_token=token) as watch:
-        put, resync = await told(watch)
+        put, resync = await read_events(watch)
     assert (put.key, put.cause) == (b"changed", "snapshot")
     assert [key for key in ("same", "changed", "gone") if resync.is_gone(key)] == ["gone"]
     with pytest.raises(AttributeError, match=r"use kv\.mirror"):
@@ -121,10 +126,10 @@ async def test_watch_whose_history_nobody_has_gets_what_is_different(
 
 
 @on_simulated_cluster()
-async def test_watch_that_is_not_read_holds_up_no_other(
+async def test_unread_watch_does_not_block_other_watches(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It keeps no more than its credit in this process, and misses nothing."""
+    """The slow watch buffers no more than its credit in the client, and misses no event."""
     monkeypatch.setattr(subscription, "CREDIT", 8 * 1024)
     async with kv.watch("k") as slow, kv.watch("k") as quick:
         for number in range(100):
@@ -132,14 +137,14 @@ async def test_watch_that_is_not_read_holds_up_no_other(
             assert (await quick.next(wait_timeout=1)).text == str(number)
         await asyncio.sleep(10)
         assert len(slow._unread) <= 8
-        assert [change.text for change in await told(slow)] == [str(number) for number in range(100)]
+        assert [change.text for change in await read_events(slow)] == [str(number) for number in range(100)]
 
 
 @on_simulated_cluster()
-async def test_snapshot_that_is_read_slowly_keeps_its_history_within_bounds(
+async def test_slowly_read_snapshot_keeps_the_event_buffer_bounded(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 21: twice the usual memory at most, then it begins again."""
+    """The event buffer may grow to twice its limit, and then the snapshot restarts (invariant 21)."""
     monkeypatch.setattr(subscription, "CREDIT", 1)
     monkeypatch.setattr(limits, "WATCH_PAGE_EVENTS_MAX", 1)
     watches = cluster.node("n1").serving.watches
@@ -150,13 +155,13 @@ async def test_snapshot_that_is_read_slowly_keeps_its_history_within_bounds(
             await kv.put_many({f"other{count}/{number}": bytes(10_000) for number in range(count)})
             await asyncio.sleep(0.2)
             assert watches.history_size_bytes <= 200_000
-            assert sum(isinstance(one, Resync) for one in await told(watch)) == resyncs
+            assert sum(isinstance(event, Resync) for event in await read_events(watch)) == resyncs
     assert watches.history_size_bytes <= 100_000
 
 
 @on_simulated_cluster()
-async def test_watch_whose_node_hangs_goes_on_elsewhere(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Three marks are missed."""
+async def test_watch_fails_over_when_its_node_hangs(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The client switches nodes after three missed progress notifications."""
     async with kv.watch("k") as watch:
         cluster.leader().group.pause()
         began = cluster.loop.now
@@ -166,10 +171,10 @@ async def test_watch_whose_node_hangs_goes_on_elsewhere(cluster: SimulatedCluste
 
 
 @on_simulated_cluster(shards=2)
-async def test_mirror_without_a_cluster_is_there_and_says_how_stale(
+async def test_mirror_stays_readable_during_an_outage_and_reports_its_staleness(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """And follows again when the cluster is back."""
+    """The mirror catches up when the cluster is back."""
     await kv.put_many({"f/a": "1", "f/b": "2", "other": "3"})
     async with kv.mirror("f/") as flags:
         assert (list(flags), flags.get("other"), flags.stale_for < 2) == ([b"f/a", b"f/b"], None, True)
@@ -186,8 +191,8 @@ async def test_mirror_without_a_cluster_is_there_and_says_how_stale(
 
 
 @on_simulated_cluster()
-async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedCluster, kv: AsyncClient) -> None:
-    """Quietly; with an error where it was the client that was closed."""
+async def test_closing_a_watch_wakes_its_consumer(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The consumer gets None if the watch was closed, and an error if the client was closed."""
     first = await kv.watch("k").open()
     second = await kv.watch("k").open()
     waiting = [asyncio.ensure_future(watch.next()) for watch in (first, second)]
@@ -211,10 +216,10 @@ async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedClust
     ],
 )
 @on_simulated_cluster(nodes=1)
-async def test_watch_with_wrong_arguments_is_refused_at_once(
+async def test_watch_with_invalid_arguments_is_rejected_immediately(
     cluster: SimulatedCluster, kv: AsyncClient, options: Any
 ) -> None:
-    """Whether the client sees it or the node."""
+    """The SDK detects some of these errors, and the node detects the others."""
     began = cluster.loop.now
     with pytest.raises(errors.InvalidArgument):
         await kv.watch(**options).open()
@@ -225,7 +230,7 @@ async def test_watch_with_wrong_arguments_is_refused_at_once(
 async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Some shards have answered by then."""
+    """Some shards have already responded when the open fails."""
     async with kv.watch(prefix="") as watch:
         token = kv_pb2.SessionToken.FromString(watch.resume_token)
     token.positions[2].revision += 1_000
@@ -237,12 +242,15 @@ async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(
 
 @pytest.mark.parametrize("reachable", ["n1", "n2", "n3"])
 @on_simulated_cluster()
-async def test_watch_with_resync_that_opens_too_slowly_is_not_told_compacted(
+async def test_watch_with_resync_that_times_out_opening_does_not_raise_compacted(
     cluster: SimulatedCluster, kv: AsyncClient, reachable: str
 ) -> None:
-    """One node has forgotten the history, and the others are silent. A lock's waiter would fail on `Compacted`."""
-    token = await missed(cluster, kv)
-    forget(cluster, reachable)
+    """One node no longer has the events, and the others are unreachable.
+
+    A `Compacted` error would make a lock's waiter fail.
+    """
+    token = await outdated_token(cluster, kv)
+    clear_event_buffers(cluster, reachable)
     cluster.network.partition(["c"], [name for name in cluster.nodes if name != reachable])
     with pytest.raises(errors.DeadlineExceeded):
         await kv.watch(prefix="", resume_token=token, timeout=0.3).open()

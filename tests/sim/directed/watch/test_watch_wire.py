@@ -1,4 +1,4 @@
-"""`KV.Watch` without the SDK, on whole nodes in virtual time: what it costs, what it refuses, how it ends."""
+"""Tests the `KV.Watch` RPC without the SDK on a simulated cluster: its cost, limits and errors."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 async def begin(call: Any, **fields: Any) -> kv_pb2.WatchResponse:
-    """The first response of a watch."""
+    """Send a watch request on the stream, and return the next response."""
     await call.write(kv_pb2.WatchRequest(**fields))
     return await call.read()
 
 
-def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
-    """Grows with each call of a filter's method."""
+def count_calls(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
+    """Patch a method of `Filter`, and return a list that grows by one item for each call."""
     calls = list[object]()
     original = getattr(Filter, method)
     monkeypatch.setattr(Filter, method, lambda *arguments: (calls.append(None), original(*arguments))[1])
@@ -34,46 +34,48 @@ def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
 
 @pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
-async def test_event_for_many_is_encoded_once_and_sent_in_turns(
+async def test_event_for_many_watches_is_encoded_once_and_sent_over_several_loop_iterations(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 21; and watches of other keys are not even looked at."""
+    """The filters of watches on other keys are not evaluated (invariant 21)."""
     watches = cluster.node("n1").serving.watches
     calls = [cluster.stub("n1").Watch() for _ in range(400)]
     for number, call in enumerate(calls):
         await begin(call, key=b"hot")
         await begin(call, watch=1, key=b"%d" % number)
-    encoded = counted(monkeypatch, "show_event")
-    asked = counted(monkeypatch, "has")
+    encoded = count_calls(monkeypatch, "show_event")
+    filter_checks = count_calls(monkeypatch, "has")
     sent = [0]
-    turn = watches._serve_streams
-    monkeypatch.setattr(watches, "_serve_streams", lambda: (turn(), sent.append(watches.events_sent)))
+    serve_streams = watches._serve_streams
+    monkeypatch.setattr(
+        watches, "_serve_streams", lambda: (serve_streams(), sent.append(watches.events_sent))
+    )
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
-    assert (len(encoded), len(asked)) == (1, 3)
+    assert (len(encoded), len(filter_checks)) == (1, 3)
     assert 0 < sent[1] <= event_batch.TURN_US / event_batch.RESPONSE_US < sent[-1]
 
 
 @on_simulated_cluster(nodes=1)
-async def test_equal_watches_of_a_stream_get_one_response_if_they_ask(
+async def test_identical_watches_on_a_stream_share_a_response_with_combine(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Others get one each."""
+    """A watch without `combine` gets its own response."""
     call = cluster.stub("n1").Watch()
     for number in range(4):
         await begin(call, watch=number, key=b"k", combine=number > 0)
     await kv.put("k", "v")
-    assert [(one.watch, list(one.also)) for one in (await call.read(), await call.read())] == [
+    assert [(response.watch, list(response.also)) for response in (await call.read(), await call.read())] == [
         (0, []),
         (1, [2, 3]),
     ]
 
 
 @on_simulated_cluster()
-async def test_follower_with_a_watch_hears_of_commits_at_once(
+async def test_follower_with_a_watch_learns_of_commits_immediately(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Whether or not its own disk was the one that counted."""
+    """The leader notifies the follower whether or not its acknowledgement completed the quorum."""
     call = cluster.stub("n3").Watch()
     waits = []
     await begin(call)
@@ -87,10 +89,10 @@ async def test_follower_with_a_watch_hears_of_commits_at_once(
 
 
 @on_simulated_cluster(nodes=4)
-async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(
+async def test_node_without_a_replica_proxies_the_watch_and_fails_over(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Unless its caller would rather go there itself."""
+    """With `direct`, the node returns WRONG_SHARD instead, so that the client can call a replica."""
     call = cluster.stub(next(name for name in cluster.nodes if not cluster.node(name).replicas)).Watch()
     assert (await begin(call, direct=True)).error.reason == "WRONG_SHARD"
     cluster.nodes[(await begin(call, watch=7)).served.node].kill()
@@ -100,10 +102,10 @@ async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(
 
 
 @on_simulated_cluster(shards=2)
-async def test_watch_leaves_out_one_writer_also_in_transactions(
+async def test_watch_excludes_a_writer_even_in_transactions(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """A participant knows the writer from the vote."""
+    """A participant learns the writer from the prepare entry."""
     call = cluster.stub("n1").Watch()
     other = cluster.stub("n1").Watch()
     await begin(call, key=b"0")
@@ -118,10 +120,10 @@ async def test_watch_leaves_out_one_writer_also_in_transactions(
 
 @pytest.mark.parametrize("position", [{"revision": 1_000}, {"revision": 1, "history": 7}])
 @on_simulated_cluster()
-async def test_token_of_another_history_is_never_waited_for(
+async def test_resume_token_of_another_history_fails_without_waiting(
     cluster: SimulatedCluster, kv: AsyncClient, position: Any
 ) -> None:
-    """All rows come again, with their values."""
+    """With `resync`, the node sends all rows again, with their values."""
     await kv.put("k", "v")
     call = cluster.stub("n2").Watch()
     token = kv_pb2.SessionToken(positions=[position]).SerializeToString()
@@ -132,10 +134,10 @@ async def test_token_of_another_history_is_never_waited_for(
 
 @pytest.mark.parametrize("limit", ["WATCHES_MAX", "WATCH_FILTERS_ALIKE_MAX"])
 @on_simulated_cluster(nodes=1)
-async def test_watch_beyond_a_limit_is_refused_until_another_stops(
+async def test_watch_beyond_a_limit_is_rejected_until_another_stops(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    """Invariant 21. The stream goes on."""
+    """The rejection does not close the stream (invariant 21)."""
     monkeypatch.setattr(limits, limit, 1)
     call = cluster.stub("n1").Watch()
     await begin(call, watch=1, start=b"a")
@@ -145,10 +147,10 @@ async def test_watch_beyond_a_limit_is_refused_until_another_stops(
 
 
 @on_simulated_cluster()
-async def test_stream_that_is_half_closed_ends_with_its_last_watch(
+async def test_half_closed_stream_ends_with_its_last_watch(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """With that one's error as its status, so that grpcurl ends, and says why."""
+    """The stream's status is the last watch's error, so that grpcurl exits and shows the reason."""
     call = cluster.stub("n3").Watch()
     await begin(call)
     await call.done_writing()
@@ -162,10 +164,10 @@ async def test_stream_that_is_half_closed_ends_with_its_last_watch(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(
+async def test_snapshot_of_a_removed_replica_is_not_reported_as_complete(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Invariant 18: its rows are deleted before the next tick."""
+    """The replica's rows are deleted before the next tick (invariant 18)."""
     await kv.put_many({f"k{number}": "v" for number in range(600)})
     await asyncio.sleep(70)
     node = cluster.node("n3")
@@ -183,7 +185,7 @@ async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(
 async def test_large_requests_take_bounded_memory_and_time(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 21: invented origins are not repeated, and what is kept is counted."""
+    """The node does not echo unknown origins, and counts stored requests against a limit (invariant 21)."""
     origins = [{"node": f"x{number}", "sequence": 1} for number in range(500)]
     token = kv_pb2.SessionToken(positions=[{"revision": 1, "origins": origins}]).SerializeToString()
     monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", 2 * len(token))
@@ -198,50 +200,50 @@ async def test_large_requests_take_bounded_memory_and_time(
 
 @pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
-async def test_large_entry_is_not_held_against_every_filter_at_once(
+async def test_large_entry_is_not_matched_against_every_filter_when_applied(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Invariant 21: watches do that in their turns, which these get none of without credit."""
+    """Each watch filters events only when it is served, which requires credit (invariant 21)."""
     call = cluster.stub("n1").Watch()
     for number in range(1, 6):
         await begin(call, watch=number, not_writer=number, credit=1)
     await kv.put("uses their credit up", "")
-    asked = counted(monkeypatch, "has")
+    filter_checks = count_calls(monkeypatch, "has")
     await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).commit()
-    assert not asked
+    assert not filter_checks
 
 
 @on_simulated_cluster(nodes=1)
-async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(
+async def test_progress_notification_of_a_lagging_watch_is_not_ahead_of_its_events(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
-    """Invariant 17; nor does it claim to be fresh."""
+    """The notification also reports no staleness bound (invariant 17)."""
     call = cluster.stub("n1").Watch()
     await begin(call, credit=1, mark_ms=1_000)
     await kv.put("told", "")
     await kv.put("without credit", "")
-    told = await call.read()
-    mark = await call.read()
-    assert (mark.state, mark.served.session) == (kv_pb2.WATCH_STATE_MARK, told.served.session)
-    assert not mark.served.HasField("staleness_ms")
+    delivered = await call.read()
+    progress = await call.read()
+    assert (progress.state, progress.served.session) == (kv_pb2.WATCH_STATE_MARK, delivered.served.session)
+    assert not progress.served.HasField("staleness_ms")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["STRONG", "SESSION", "EVENTUAL"])
 @on_simulated_cluster(nodes=1)
-async def test_tokens_with_extreme_numbers_stop_no_node(
+async def test_tokens_with_extreme_numbers_do_not_crash_the_node(
     cluster: SimulatedCluster, kv: AsyncClient, consistency: str
 ) -> None:
-    """Also what lies before the first entry. Each watch gets as far as the last write."""
+    """Some positions precede the first entry. Each watch gets the last write or fails with SESSION_LOST."""
     await kv.put("k", "v")
-    most = 2**64 - 1
+    uint64_max = 2**64 - 1
     field = "session" if consistency == "SESSION" else "resume"
-    life = cluster.node("n1").me
+    me = cluster.node("n1").me
     for revision, ordinal, synced, history, sequence in itertools.product(
-        (0, 1, 2, most), (0, 1, 2**32 - 1), (None, 0, most), (0, most), (0, most)
+        (0, 1, 2, uint64_max), (0, 1, 2**32 - 1), (None, 0, uint64_max), (0, uint64_max), (0, uint64_max)
     ):
         at = kv_pb2.SessionPosition(revision=revision, ordinal=ordinal, synced=synced, history=history)
-        at.origins.add(node=life.node, incarnation=life.incarnation, sequence=sequence)
+        at.origins.add(node=me.node, incarnation=me.incarnation, sequence=sequence)
         call = cluster.stub("n1").Watch()
         token = kv_pb2.SessionToken(positions=[at]).SerializeToString()
         response = await begin(call, resync=True, consistency=f"CONSISTENCY_{consistency}", **{field: token})
@@ -255,10 +257,10 @@ async def test_tokens_with_extreme_numbers_stop_no_node(
 
 @pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
-async def test_defect_in_one_watch_ends_its_stream_and_no_other(
+async def test_exception_in_one_watch_ends_only_its_stream(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a caller who finds one could stop the node."""
+    """Otherwise a client that triggers a bug could crash the node."""
     broken, other = (cluster.stub("n1").Watch() for _ in range(2))
     await begin(broken, key=b"a")
     await begin(other, key=b"b")
