@@ -23,7 +23,7 @@ def stopping(drain: Any = done, stop: Any = done) -> Process:
     """A process whose node leaves and stops so."""
     config: Any = SimpleNamespace(security=None)
     one: Any = Process(config, lambda: config, SystemdNotifier({}))
-    one._supervision = SimpleNamespace(stop=lambda: None)
+    one._watchdog = SimpleNamespace(stop=lambda: None)
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
     one._node = SimpleNamespace(
@@ -59,7 +59,10 @@ async def test_stop_whose_last_write_fails_ends_as_a_failed_disk() -> None:
 async def test_stop_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The time that it had is in the message."""
     monkeypatch.setattr(daemon, "STOP_MAX", 0.01)
-    assert await ended(stopping(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
+    assert await ended(stopping(drain=asyncio.Event().wait)) == (
+        1,
+        "the shutdown did not finish within 0.01 s",
+    )
 
 
 async def test_stop_during_which_the_node_fails_ends_at_once_with_that() -> None:

@@ -95,7 +95,7 @@ async def test_unreleased_commit_pause_expires_and_aborts_the_backup(
     began = cluster.loop.now
     await kv.put("k", "v")
     assert 0.05 <= cluster.loop.now - began < 0.06
-    with pytest.raises(Exception, match="has gone on"):
+    with pytest.raises(Exception, match="resumed commits before"):
         await handlers[cuts_pb2.ReleaseRequest](cuts_pb2.ReleaseRequest(cut=1))
 
 
@@ -138,7 +138,7 @@ async def test_backup_stays_open_while_it_is_read_and_expires_when_idle(
         await stub.ReadBackup(ReadBackupRequest(backup=request.backup, number=2))
     await asyncio.sleep(IDLE_MAX + 1)
     assert not cluster.node("n1").serving.backup_participant
-    with pytest.raises(grpc.RpcError, match="Begin another"):
+    with pytest.raises(grpc.RpcError, match="Start a new backup"):
         await stub.ReadBackup(request)
 
 
@@ -190,7 +190,7 @@ async def test_new_leader_rejects_a_backup_until_it_has_committed_in_its_term(
     ):
         await asyncio.sleep(0.0001)
     assert not leaders[0].replicas[0].machine.keys
-    with pytest.raises(Unavailable, match="no cut of shard 0"):
+    with pytest.raises(Unavailable, match="cannot back up shard 0"):
         await leaders[0].serving.backups.begin(BeginBackupRequest())
 
 

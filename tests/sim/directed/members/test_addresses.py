@@ -162,7 +162,7 @@ async def test_clone_at_another_address_does_not_displace_the_running_member(
     """
     request = clone_heartbeat(cluster, "n2", NEW["n2"])
     node = cluster.node("n1")
-    with pytest.raises(Unavailable, match="as soon as it is certain"):
+    with pytest.raises(Unavailable, match="once it is known to have stopped"):
         await node.peer_handler.handle(copy.copy(request))
     await asyncio.sleep(1)
     with pytest.raises(OldCopy, match=f"n2 runs at {OLD['n2']}"):

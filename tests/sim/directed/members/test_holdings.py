@@ -37,7 +37,7 @@ async def test_readded_replica_does_not_reuse_a_sequence_number(
         replica_manager.give_up(0)
         await cluster.until(lambda: 0 in node.replicas or replica_manager.take(0, ("n1", "n2", "n3")))
         node.core.replica_set.serve_if_due(node.replicas[0])
-        with pytest.raises(Unavailable, match="has come back"):
+        with pytest.raises(Unavailable, match="has moved back"):
             await node.kv.put(put, context)
     node.replicas[0].holder.on_sequenced(node.me, 1)
     assert (first.operation_id, (await node.kv.put(put, context)).operation_id) == ("0.n3.1.1", "0.n3.1.2")
@@ -146,7 +146,7 @@ async def test_stop_during_row_deletion_leaves_no_applied_position_without_rows(
 
     def replace_and_stop(*arguments: Any) -> None:
         replace(*arguments)
-        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "give up shard 0")
+        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "remove shard 0")
 
     with patch.object(node.env.store, "replace", replace_and_stop):
         node.membership.replica_manager.give_up(0)
