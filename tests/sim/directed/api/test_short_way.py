@@ -26,7 +26,7 @@ EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 DEADLINE_S = 5.0
 
 
-class FakeCall:
+class Call:
     """A fake `kvwire.ServerCall` with the members that an inline handler uses."""
 
     def __init__(
@@ -63,9 +63,9 @@ def method_of(request: Any) -> str:
     return type(request).__name__.removesuffix("Request").lower()
 
 
-async def call_fast_path(node: Any, request: Any, **options: Any) -> FakeCall:
+async def call_fast_path(node: Any, request: Any, **options: Any) -> Call:
     """Send a request through the fast path, and return the call when it has completed."""
-    call = FakeCall(node.loop, **options)
+    call = Call(node.loop, **options)
     assert getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString())
     await call.ended
     return call
@@ -134,10 +134,10 @@ async def test_fast_path_declines_unsupported_requests(nodes: InMemoryCluster) -
         (leader, put, {"metadata": (("x-kvnode-timing", "1"),)}),
         (leader, put, {"timeout": 0.1}),
     ):
-        call = FakeCall(node.loop, **options)
+        call = Call(node.loop, **options)
         assert not getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString()), request
         assert not call.is_over
-    assert not FastPath(leader.kv).put(FakeCall(leader.loop), b"\xff")  # type: ignore[arg-type]
+    assert not FastPath(leader.kv).put(Call(leader.loop), b"\xff")  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -157,14 +157,14 @@ async def test_fast_path_falls_back_for_a_key_locked_by_a_transaction(nodes: InM
     )
     await asyncio.sleep(0)
     assert not voting.done()
-    writing = FakeCall(node.loop)
-    reading = FakeCall(node.loop)
+    writing = Call(node.loop)
+    reading = Call(node.loop)
     assert fast_path.put(writing, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     await voting
     assert fast_path.get(reading, kv_pb2.GetRequest(key=b"k").SerializeToString())  # type: ignore[arg-type]
     await nodes.until(lambda: all(call.is_over or call.handed_over for call in (writing, reading)))
     assert [(call.handed_over, call.is_over) for call in (writing, reading)] == [(True, False)] * 2
-    assert not fast_path.put(FakeCall(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    assert not fast_path.put(Call(node.loop), kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -208,7 +208,7 @@ async def test_batch_returns_a_result_for_each_operation(nodes: InMemoryCluster)
 async def test_cancelled_put_is_counted_and_gets_no_response(nodes: InMemoryCluster) -> None:
     """The write still takes effect."""
     leader = leader_of(nodes, b"k")
-    call = FakeCall(leader.loop)
+    call = Call(leader.loop)
     assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
@@ -230,14 +230,14 @@ async def test_error_while_building_a_response_fails_only_that_call(nodes: InMem
 
     store.get = failing_get
     for consistency in (STRONG, EVENTUAL):
-        call = FakeCall(node.loop)
+        call = Call(node.loop)
         accepted = FastPath(node.kv).get(
             call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString()
         )  # type: ignore[arg-type]
         if accepted:
             assert (await call.ended)[0] == Corrupt.code
     fast_path = FastPath(node.kv)
-    calls = [FakeCall(node.loop) for _ in range(100)]
+    calls = [Call(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
             assert fast_path.get(
@@ -256,7 +256,7 @@ async def test_batch_counts_as_one_request_in_flight(nodes: InMemoryCluster) -> 
     batch = kv_pb2.BatchRequest(
         operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000
     )
-    call = FakeCall(node.loop)
+    call = Call(node.loop)
     assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
     await call.ended
