@@ -106,10 +106,10 @@ def test_bank_transfers_acknowledged_and_unknown_pass() -> None:
     ("record", "marker", "message"),
     [
         (record_of(Outcome.OK, True), Seen(None, 0), "is lost"),
-        (record_of(Outcome.FAILED), Seen(b"10#", 9, 1), "definitely did not"),
-        (record_of(Outcome.OK, False), Seen(b"10#", 9, 1), "definitely did not"),
+        (record_of(Outcome.FAILED), Seen(b"10#", 9, 1), "definitely failed"),
+        (record_of(Outcome.OK, False), Seen(b"10#", 9, 1), "definitely failed"),
         (record_of(Outcome.UNKNOWN), Seen(b"10#", 9, 2), "executed 2 times"),
-        (record_of(Outcome.UNKNOWN), Seen(None, 0), "by the transfers"),
+        (record_of(Outcome.UNKNOWN), Seen(None, 0), "the transfers give"),
     ],
 )
 def test_bank_transfer_that_contradicts_its_marker_is_detected(

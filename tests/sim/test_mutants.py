@@ -28,7 +28,7 @@ INVARIANT_CANARIES = [
         "no response under revoked permissions",
         " sent a ",
     ),
-    ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " beside "),
+    ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " hold it"),
     ("increments-share-a-revision", mutants_seeds.Seed("counters", "1"), "one value per revision", " again"),
     (
         "verify-ignores-the-trailer",
